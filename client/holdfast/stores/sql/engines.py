@@ -126,7 +126,8 @@ def _prepare_sqlite(lock_ms: int, connection: DBAPIConnection, _entry: object) -
     cursor = connection.cursor()
     # First, because the next line can meet a busy file.
     cursor.execute(f"PRAGMA busy_timeout = {lock_ms}")
-    for pragma in ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
+    # Without fullfsync, a commit on macOS stops in the drive's cache. Other systems ignore it.
+    for pragma in ("fullfsync = ON", "journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
         cursor.execute(f"PRAGMA {pragma}")
     cursor.close()
 
