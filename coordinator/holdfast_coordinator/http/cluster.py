@@ -14,7 +14,7 @@ from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.callers import audit_of, identity_of
 from holdfast_coordinator.http.calls import Calls, answer, body_of, decoded, post, query
 from holdfast_coordinator.http.refusals import of_admin_refusal
-from holdfast_coordinator.http.report_views import cluster_view, node_report_view
+from holdfast_coordinator.http.report_views import NodeReportView, cluster_view, node_report_view
 from holdfast_coordinator.http.rights import forbidden
 from holdfast_coordinator.node.types import AdminRefused
 
@@ -56,11 +56,7 @@ class ClusterCalls:
 
     async def node_report(self, request: web.Request) -> web.Response:
         query(request, queries.NONE)
-        node = self._calls.node
-        counts = (await node.whole()).counts()
-        status, report = node.status(), node.report()
-        view = node_report_view(status, report, counts, ready=node.is_ready, lag_ms=node.lag_ms)
-        return answer(request, view)
+        return answer(request, await read_node_report(self._calls))
 
     async def step_down(self, request: web.Request) -> web.Response:
         query(request, queries.NONE)
@@ -114,6 +110,15 @@ class ClusterCalls:
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._calls.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
+
+
+async def read_node_report(calls: Calls) -> NodeReportView:
+    """Return this node's report, read between two log entries."""
+    node = calls.node
+    machine = await node.whole()
+    return node_report_view(
+        node.status(), node.report(), machine.counts(), ready=node.is_ready, lag_ms=node.lag_ms
+    )
 
 
 def _state_hash(machine: Machine) -> bytes:
