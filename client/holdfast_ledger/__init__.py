@@ -4,8 +4,9 @@
     from holdfast.fencing import Stale
 
     with Ledger(Path("ledger.db")) as ledger:                  # or Ledger("postgresql+psycopg://...")
-        ledger.raise_floor(key, grant.fence)                   # before any outside call
-        ledger.capture(key, payment="p-1", customer="1234", amount=1999, currency="EUR", fence=grant.fence)
+        ledger.raise_floor(grant)                              # before any outside call
+        ledger.capture(grant, payment="p-1", customer="1234", amount=1999, currency="EUR")
+        ledger.refund(grant, payment="p-1", refund_id="r-1", customer="1234", amount=500, currency="EUR")
 
 With asyncio: `async with AsyncLedger(...) as ledger:` and `await` before each call.
 

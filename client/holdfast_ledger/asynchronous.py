@@ -18,8 +18,10 @@ from holdfast_ledger.schema import CAPTURE
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
+    from uuid import UUID
 
     from holdfast.fencing import Stale
+    from holdfast_ledger.arguments import FencedGrant
     from holdfast_ledger.schema import Books, Payment
 
 
@@ -55,21 +57,24 @@ class AsyncLedger:
         """Close every connection, except those of a ledger that was given."""
         await asyncio.to_thread(self._close)
 
-    async def raise_floor(self, key: str | Sequence[str], fence: int) -> None:
-        """See `Ledger.raise_floor`."""
+    async def raise_floor(
+        self, key: str | Sequence[str] | FencedGrant, fence: int | None = None
+    ) -> None:
+        """Refuse all further writes of earlier holders, as `Ledger.raise_floor` does."""
         await asyncio.to_thread(lambda: self._ledger().raise_floor(key, fence))
 
     async def capture(
         self,
-        key: str | Sequence[str],
+        key: str | Sequence[str] | FencedGrant,
         *,
-        payment: str,
-        customer: str,
+        payment: str | UUID,
+        customer: str | UUID,
         amount: int,
         currency: str,
-        fence: int,
+        fence: int | None = None,
+        exist_ok: bool = False,
     ) -> Payment:
-        """See `Ledger.capture`."""
+        """Book the capture of a payment, as `Ledger.capture` does."""
         return await asyncio.to_thread(
             lambda: self._ledger().capture(
                 key,
@@ -78,20 +83,23 @@ class AsyncLedger:
                 amount=amount,
                 currency=currency,
                 fence=fence,
+                exist_ok=exist_ok,
             )
         )
 
     async def refund(
         self,
-        key: str | Sequence[str],
+        key: str | Sequence[str] | FencedGrant,
         *,
-        payment: str,
-        customer: str,
+        payment: str | UUID,
+        customer: str | UUID,
         amount: int,
         currency: str,
-        fence: int,
+        fence: int | None = None,
+        refund_id: str | UUID | None = None,
+        exist_ok: bool = False,
     ) -> Payment:
-        """See `Ledger.refund`."""
+        """Book a full or partial refund, as `Ledger.refund` does."""
         return await asyncio.to_thread(
             lambda: self._ledger().refund(
                 key,
@@ -100,12 +108,26 @@ class AsyncLedger:
                 amount=amount,
                 currency=currency,
                 fence=fence,
+                refund_id=refund_id,
+                exist_ok=exist_ok,
             )
         )
 
-    async def payment(self, payment: str, action: str = CAPTURE) -> Payment | None:
-        """See `Ledger.payment`."""
-        return await asyncio.to_thread(lambda: self._ledger().payment(payment, action))
+    async def payment(
+        self, payment: str | UUID, action: str = CAPTURE, *, refund_id: str | UUID | None = None
+    ) -> Payment | None:
+        """Look up one capture or refund, as `Ledger.payment` does."""
+        return await asyncio.to_thread(
+            lambda: self._ledger().payment(payment, action, refund_id=refund_id)
+        )
+
+    async def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
+        """List the refunds of a payment, as `Ledger.refunds` does."""
+        return await asyncio.to_thread(lambda: self._ledger().refunds(payment))
+
+    async def refundable(self, payment: str | UUID) -> int:
+        """Return how much of a payment is left to refund, as `Ledger.refundable` does."""
+        return await asyncio.to_thread(lambda: self._ledger().refundable(payment))
 
     async def orders(self) -> frozenset[tuple[str, str]]:
         """See `Ledger.orders`."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.errors import HoldfastError, UnknownOutcome
+from holdfast_ledger.schema import REFUND
 
 if TYPE_CHECKING:
     from holdfast_ledger.schema import Payment
 
 
 class Duplicate(HoldfastError):
-    """This payment has already been captured (or refunded): by an earlier delivery of the message, as a rule.
+    """The capture, or the refund with this id, is already booked, usually by an earlier delivery of the message.
 
     What to do: treat the message as done, unless `differences` says that it asked for something else under the same name.
     """
@@ -23,7 +24,8 @@ class Duplicate(HoldfastError):
     def __init__(self, recorded: Payment, differences: tuple[str, ...]) -> None:
         """`recorded` is what the ledger has; `differences` names the fields in which the request departs from it."""
         odd = f"; the request differs in {', '.join(differences)}" if differences else ""
-        super().__init__(f"{recorded.action} of this payment is already recorded{odd}")
+        hint = "; a further refund needs its own refund_id" if recorded.action == REFUND else ""
+        super().__init__(f"{recorded.action} of this payment is already recorded{odd}{hint}")
         self.recorded = recorded
         self.differences = differences
 
@@ -37,7 +39,7 @@ class NotCaptured(HoldfastError):
 
 
 class RefundRefused(HoldfastError):
-    """A refund that does not fit its capture: another customer or currency, or a larger amount. Report the message."""
+    """A refund that does not fit its capture: another customer or currency, or more than is left to refund. Report the message."""
 
 
 class CommitUnknown(UnknownOutcome):

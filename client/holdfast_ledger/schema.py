@@ -1,7 +1,8 @@
 """The tables of the ledger, and what one row of `payments` means.
 
-The database itself enforces: one row per payment and action; amounts are positive integers of the minor unit (cents); an entry
-belongs to a payment and to an account of its own currency. `Ledger.check_balanced` verifies what a constraint cannot express.
+The database itself enforces: one row per payment, action and refund id; amounts are positive integers of the minor unit (cents);
+an entry belongs to a payment and to an account of its own currency.
+`Ledger.check_balanced` verifies what a constraint cannot express.
 """
 
 from __future__ import annotations
@@ -26,13 +27,16 @@ AMOUNT_MINOR_MAX: Final = 10**12
 """Ten thousand million of a currency with cents: above every real payment, and nine million of them still sum within 64 bits."""
 
 NAME_BYTES_MAX: Final = 256
-"""Of a payment or customer id: longer than any real one, short enough to index."""
+"""Of a payment, refund or customer id: longer than any real one, short enough to index."""
 
 CURRENCY_CHARACTERS: Final = 3
 """ISO 4217: EUR, USD, JPY."""
 
 CAPTURE: Final = "capture"
 REFUND: Final = "refund"
+
+NO_REFUND_ID: Final = ""
+"""The stored `refund_id` of a capture, and of a refund without an id. A column of a primary key cannot be NULL."""
 
 REVENUE: Final = "revenue"
 CUSTOMERS: Final = "customers/"
@@ -53,6 +57,7 @@ payments: Final[Table] = Table(
     Column("amount", BigInteger, CheckConstraint("amount > 0"), nullable=False),
     Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
     Column("fence", BigInteger, nullable=False),
+    Column("refund_id", String(NAME_BYTES_MAX), primary_key=True, server_default=NO_REFUND_ID),
 )
 
 accounts: Final[Table] = Table(
@@ -72,14 +77,22 @@ entries: Final[Table] = Table(
     Column("account", String(NAME_BYTES_MAX + len(CUSTOMERS)), nullable=False),
     Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
     Column("amount", BigInteger, CheckConstraint("amount <> 0"), nullable=False),
-    ForeignKeyConstraint(["payment", "action"], ["payments.payment", "payments.action"]),
+    Column("refund_id", String(NAME_BYTES_MAX), nullable=False, server_default=NO_REFUND_ID),
+    ForeignKeyConstraint(
+        ["payment", "action", "refund_id"],
+        ["payments.payment", "payments.action", "payments.refund_id"],
+    ),
     ForeignKeyConstraint(["account", "currency"], ["accounts.account", "accounts.currency"]),
 )
 
 
 @dataclass(frozen=True)
 class Payment:
-    """One captured or refunded payment as the ledger has it. `amount` is in minor units; `fence` is that of its writer."""
+    """One booked capture or refund.
+
+    `amount` is in minor units, and `fence` is the fence of the writer. `refund_id` is None for a capture, and for a refund that
+    was booked without an id.
+    """
 
     payment: str
     action: str
@@ -87,6 +100,7 @@ class Payment:
     amount: int
     currency: str
     fence: int
+    refund_id: str | None = None
 
 
 @dataclass(frozen=True)

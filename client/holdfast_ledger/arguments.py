@@ -1,0 +1,90 @@
+"""Validation of the ledger's arguments, before any transaction begins. Each error names its argument."""
+
+from __future__ import annotations
+
+import unicodedata
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from uuid import UUID
+
+from holdfast.fencing import checked_fence, checked_keys
+from holdfast_ledger.schema import AMOUNT_MINOR_MAX, CURRENCY_CHARACTERS, NAME_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+@runtime_checkable
+class FencedGrant(Protocol):
+    """The part of a blocking or asynchronous grant that the ledger reads."""
+
+    @property
+    def keys(self) -> Sequence[str]:
+        """Return the locked keys."""
+
+    @property
+    def fence(self) -> int | None:
+        """Return the fence of the keys, or None if they have none."""
+
+
+def checked_hold(
+    key: str | Sequence[str] | FencedGrant, fence: int | None
+) -> tuple[tuple[str, ...], int]:
+    """Return the keys and the fence of a write, given either a grant or both values."""
+    if isinstance(key, FencedGrant):
+        if fence is not None:
+            raise TypeError(f"fence: a grant has its own fence; remove fence={fence!r}")
+        fence, key = key.fence, key.keys
+    if fence is None:
+        raise TypeError(
+            "a fence is an integer, not None: pass a grant, or a key and its fence; a lock with several holders has none"
+        )
+    return checked_keys(key), checked_fence(fence)
+
+
+def id_text(value: str | UUID) -> str:
+    """Return an id as the ledger stores it: a UUID in lower case with hyphens, and text unchanged."""
+    return str(value) if isinstance(value, UUID) else value
+
+
+def checked_id(field: str, value: str | UUID) -> str:
+    """Return the text of a payment, refund or customer id that the ledger can store."""
+    text = id_text(value)
+    if not isinstance(text, str):
+        raise TypeError(f"{field}: a string or a UUID is needed, not {value!r}")
+    try:
+        length = len(text.encode())
+    except UnicodeEncodeError:
+        raise ValueError(f"{field}: not valid Unicode text") from None
+    if not 1 <= length <= NAME_BYTES_MAX:
+        raise ValueError(f"{field}: 1 to {NAME_BYTES_MAX} bytes are needed, not {length}")
+    if any(unicodedata.category(character) == "Cc" for character in text):
+        raise ValueError(f"{field}: contains a control character")
+    return text
+
+
+def checked_refund_id(value: str | UUID | None) -> str | None:
+    """Return the text of an optional refund id."""
+    return None if value is None else checked_id("refund_id", value)
+
+
+def checked_amount(amount: int) -> int:
+    """Return `amount` if it is a positive number of minor units within the limit."""
+    if isinstance(amount, bool) or not isinstance(amount, int):
+        raise TypeError(f"amount: an integer of the minor unit is needed, not {amount!r}")
+    if not 1 <= amount <= AMOUNT_MINOR_MAX:
+        raise ValueError(f"amount: between 1 and {AMOUNT_MINOR_MAX} is needed, not {amount}")
+    return amount
+
+
+def checked_currency(currency: str) -> str:
+    """Return `currency` if it has the form of a currency code."""
+    if not isinstance(currency, str):
+        raise TypeError(f"currency: a string is needed, not {currency!r}")
+    if not (
+        len(currency) == CURRENCY_CHARACTERS
+        and currency.isascii()
+        and currency.isalpha()
+        and currency.isupper()
+    ):
+        raise ValueError(f"currency: three capital letters are needed, not {currency!r}")
+    return currency

@@ -1,0 +1,128 @@
+"""Creation of the ledger's tables, and migration of tables that have no refund ids.
+
+Everything here runs in one transaction, and both databases roll DDL back: an interrupted migration leaves the old tables. The
+columns show the version. The new column has a default, so workers of the earlier release can still insert.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from sqlalchemy import func, inspect, select
+
+from holdfast_ledger.refund_cap import create_trigger
+from holdfast_ledger.schema import NAME_BYTES_MAX, metadata
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+_CREATE_LOCK: Final = 0x686F6C64
+"""The advisory lock under which PostgreSQL creates the tables ("hold"), since CREATE TABLE IF NOT EXISTS races with itself."""
+
+_MIGRATED: Final = ("payments", "entries")
+"""In the order in which writers lock them, so that the migration cannot deadlock with a writer."""
+
+_NEW_COLUMN: Final = f"refund_id VARCHAR({NAME_BYTES_MAX}) DEFAULT '' NOT NULL"
+_NEW_KEY: Final = "(payment, action, refund_id)"
+_OLD_KEY: Final = re.compile(r'\(\s*"?payment"?,\s*"?action"?\s*\)')
+
+
+def prepare_tables(connection: Connection) -> None:
+    """Create missing tables and migrate old ones. Write nothing if the tables are up to date."""
+    if connection.dialect.name == "postgresql":
+        connection.execute(select(func.pg_advisory_xact_lock(_CREATE_LOCK)))
+    found = inspect(connection).get_multi_columns(filter_names=tuple(metadata.tables))
+    columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
+    _refuse_foreign_tables(columns)
+    metadata.create_all(connection)
+    if "payments" not in columns:
+        create_trigger(connection)
+    elif (
+        "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]
+    ):
+        try:
+            _add_refund_ids(connection)
+        except Exception as error:
+            error.add_note(
+                "The ledger was not migrated and is unchanged: see docs/ledger.md, 'Upgrading'."
+            )
+            raise
+
+
+def _refuse_foreign_tables(columns: dict[str, set[str]]) -> None:
+    """Refuse an application's own table `payments` now; otherwise the first capture would fail, after the provider was called."""
+    for name, present in columns.items():
+        missing = set(metadata.tables[name].columns.keys()) - present - {"refund_id"}
+        if missing:
+            raise ValueError(
+                f"the table {name!r} of this database is not the ledger's (it has no column {min(missing)!r}): give the ledger "
+                "a database or a schema of its own"
+            )
+
+
+def _add_refund_ids(connection: Connection) -> None:
+    for table in _MIGRATED:
+        connection.exec_driver_sql(f"ALTER TABLE {table} ADD COLUMN {_NEW_COLUMN}")
+    if connection.dialect.name == "postgresql":
+        _replace_postgresql_keys(connection)
+    else:
+        _rebuild_sqlite_tables(connection)
+    create_trigger(connection)
+
+
+def _refuse_references(connection: Connection, tables: tuple[str, ...]) -> None:
+    """Refuse an application's foreign key to `tables`. It would lose its target, and could delete rows by cascade."""
+    for (_, name), keys in inspect(connection).get_multi_foreign_keys().items():
+        for key in keys:
+            is_affected = key["referred_schema"] is None and key["referred_table"].lower() in tables
+            if is_affected and name not in _MIGRATED:
+                raise ValueError(
+                    f"cannot add refund ids to the ledger: the table {name!r} has a foreign key to {key['referred_table']!r}; "
+                    f"drop it, open the ledger, and create it again (the key of 'payments' becomes {_NEW_KEY})"
+                )
+
+
+def _replace_postgresql_keys(connection: Connection) -> None:
+    _refuse_references(connection, ("payments",))
+    execute, inspector = connection.exec_driver_sql, inspect(connection)
+    quote = connection.dialect.identifier_preparer.quote
+    for key in inspector.get_foreign_keys("entries"):
+        if key["referred_table"] == "payments":
+            execute(f"ALTER TABLE entries DROP CONSTRAINT {quote(str(key['name']))}")
+    primary = quote(str(inspector.get_pk_constraint("payments")["name"]))
+    execute(f"ALTER TABLE payments DROP CONSTRAINT {primary}, ADD PRIMARY KEY {_NEW_KEY}")
+    execute(f"ALTER TABLE entries ADD FOREIGN KEY {_NEW_KEY} REFERENCES payments {_NEW_KEY}")
+
+
+def _rebuild_sqlite_tables(connection: Connection) -> None:
+    """Create both tables again with the longer key, because SQLite cannot alter a key.
+
+    The stored definitions are reused, which keeps the columns, indexes and triggers that an application has added. No table is
+    renamed, because views would follow the new name.
+    """
+    _refuse_references(connection, _MIGRATED)
+    execute = connection.exec_driver_sql
+    quote = connection.dialect.identifier_preparer.quote_identifier
+    definitions = execute(
+        "SELECT type, sql FROM sqlite_master WHERE lower(tbl_name) IN (?, ?) AND sql IS NOT NULL",
+        _MIGRATED,
+    ).all()
+    for table in reversed(_MIGRATED):
+        execute(
+            f"CREATE TABLE holdfast_old_{table} AS SELECT rowid AS holdfast_rowid, * FROM {table}"  # noqa: S608 - constants and quoted names
+        )
+        execute(f"DROP TABLE {table}")
+    for kind, definition in definitions:
+        if kind == "table":
+            execute(_OLD_KEY.sub(_NEW_KEY, definition))
+    for table in _MIGRATED:
+        names = ", ".join(quote(row.name) for row in execute(f"PRAGMA table_info({table})"))
+        execute(
+            f"INSERT INTO {table} (rowid, {names}) SELECT holdfast_rowid, {names} FROM holdfast_old_{table}"  # noqa: S608 - constants and quoted names
+        )
+        execute(f"DROP TABLE holdfast_old_{table}")
+    # Last, so that the copied rows fire no trigger.
+    for kind, definition in definitions:
+        if kind != "table":
+            execute(definition)
