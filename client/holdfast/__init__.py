@@ -31,7 +31,10 @@ from holdfast.errors import (
     NotAcquired,
     NotAllowed,
     NotEnoughTime,
+    PayloadMismatch,
     Refused,
+    ResultNotReadable,
+    ResultNotStorable,
     SessionLost,
     UnknownOutcome,
     Unreachable,
@@ -59,6 +62,7 @@ if TYPE_CHECKING:
     )
     from holdfast.election import Election, Leader, Leadership
     from holdfast.lock import Lock
+    from holdfast.once import DAY, NOT_DONE, NotDone
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Forced
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
@@ -75,6 +79,8 @@ if TYPE_CHECKING:
     from holdfast.watch import Watch
 
 __all__ = [
+    "DAY",
+    "NOT_DONE",
     "AlreadyDone",
     "AsyncClient",
     "AsyncGrant",
@@ -117,11 +123,15 @@ __all__ = [
     "NodeReport",
     "NotAcquired",
     "NotAllowed",
+    "NotDone",
     "NotEnoughTime",
+    "PayloadMismatch",
     "Previous",
     "Record",
     "Refused",
     "Restarted",
+    "ResultNotReadable",
+    "ResultNotStorable",
     "SessionLost",
     "SharedGrant",
     "UnknownOutcome",
@@ -174,6 +184,9 @@ _LAZY = {
     "tls_context": "holdfast.connection.credentials",
     "connect": "holdfast.client",
     "Lock": "holdfast.lock",
+    "DAY": "holdfast.once",
+    "NOT_DONE": "holdfast.once",
+    "NotDone": "holdfast.once",
     "BlockingLock": "holdfast.blocking",
     "Client": "holdfast.blocking",
     "connect_sync": "holdfast.blocking",

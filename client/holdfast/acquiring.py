@@ -19,7 +19,7 @@ from holdfast.connection.http import Answer
 from holdfast.connection.requester import SESSION_GONE_CODES, refusal
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
 from holdfast.keys import named, why_no_key
-from holdfast.options import DEFAULTS
+from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.granted import Granted
 from holdfast.sessions.lease import Bound
 
@@ -78,6 +78,7 @@ class Acquirer:
         is_holding = holder in holds.counts
         if is_holding:
             if options.reentrant and (held := holds.re_entered(keys, options, holder)) is not None:
+                held._is_unclean_on_error |= options.unclean_on_error
                 return held
             holds.refuse_reentry(keys, options, holder, self._settings.owner)
         context = self._contexts.of(holder, options.context, is_holding)
@@ -160,6 +161,8 @@ class Acquirer:
         grant = make()
         grant._begin(granted, lease, bound, self._clock, holder, hooks)
         grant._session = session
+        grant._is_attempt = type(options) is AttemptOptions
+        grant._is_unclean_on_error = options.unclean_on_error
         session.hold(grant)
         self._holds.add(grant)
         return grant

@@ -3,12 +3,14 @@
 Rules:
 * Both calls can be repeated safely, so an attempt with an unknown outcome is sent again, if necessary to another node.
 * If the cluster refuses with `not_held`, the hold has ended there, and counts as lost here at once.
-* `complete` ends the hold only when the cluster has acknowledged it. Until then, leaving the block releases the lock.
+* `complete` ends the hold only when the cluster has acknowledged it. Until then, leaving the block releases the lock, and leaving
+  it with an exception is an unclean end: the work was done, but no record says so.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,12 +19,15 @@ from holdfast.connection.http import Request
 from holdfast.connection.requester import refusal
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
+from holdfast.keys import keys_of, named
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from holdfast.connection.http import Answer
     from holdfast.sessions.session import Session
+
+log: logging.Logger = logging.getLogger("holdfast")
 
 
 async def checkpoint(grant: Grant, value: str) -> None:
@@ -32,13 +37,44 @@ async def checkpoint(grant: Grant, value: str) -> None:
     await _call(grant, "checkpoint", {"value": value, "number": grant._notes})
 
 
-async def complete(grant: Grant, result: str, retain: float) -> None:
+async def complete(
+    grant: Grant, result: str, retain: float, key: str | Sequence[str] | None = None
+) -> None:
     """See `AsyncGrant.complete`."""
+    if grant._is_attempt:
+        raise RuntimeError(
+            "a `once` function completes by returning its result; do not call complete()"
+        )
+    grant._is_unclean_on_error = True
     check_text("a result", result)
-    retain_ms = check_retain(retain)
-    await _call(grant, "complete", {"result": result, "retain_ms": retain_ms})
+    await store_result(grant, result, check_retain(retain), _keys_to_complete(grant, key))
+
+
+async def store_result(
+    grant: Grant, result: str, retain_ms: int, keys: list[str] | None = None
+) -> None:
+    """Complete the hold with a checked result."""
+    body: dict[str, Any] = {"result": result, "retain_ms": retain_ms}
+    if keys is not None:
+        body["keys"] = keys
+    await _call(grant, "complete", body)
     session: Session = grant._session
     session.ended_by_holder(grant)
+
+
+def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str] | None:
+    """Return the keys that `key` selects, or None for all keys of the hold."""
+    if key is None:
+        if len(grant.keys) > 1:
+            log.warning(
+                "complete() is ambiguous and marks all of %s as done; pass key= to name the keys whose work is done",
+                named(grant.keys),
+            )
+        return None
+    keys = list(dict.fromkeys(keys_of(key)))
+    if unknown := [each for each in keys if each not in grant.keys]:
+        raise ValueError(f"cannot complete {named(unknown)}: this grant holds {named(grant.keys)}")
+    return keys if len(keys) < len(grant.keys) else None
 
 
 async def _call(grant: Grant, what: str, more: dict[str, Any]) -> None:
@@ -86,8 +122,8 @@ class AsyncGrant(Grant):
         return self.token
 
     async def checkpoint(self, value: str) -> None:
-        """Store the progress of the work: up to 4,096 bytes of text. If this hold expires or is forced, the next holder reads it as
-        `previous_checkpoint`. A release or `complete` deletes it.
+        """Store the progress as up to 4,096 bytes of text. If this hold fails, expires or is forced, the next holder reads
+        it as `previous_checkpoint`. A clean release or `complete` deletes it.
 
         When this returns, a majority of the cluster has it on disk. A checkpoint replaces the previous one; a delayed request never
         replaces a newer one. Raises `LockLost` if the hold is over, `LimitReached`, `Refused`,
@@ -95,17 +131,27 @@ class AsyncGrant(Grant):
         """
         await checkpoint(self, value)
 
-    async def complete(self, result: str, *, retain: float) -> None:
-        """Mark the work of the keys as done, and end the hold. For the next `retain` seconds an acquire of one of the keys raises
-        `AlreadyDone` with `result`. Leaving the block afterwards raises nothing.
+    async def complete(
+        self, result: str, *, retain: float, key: str | Sequence[str] | None = None
+    ) -> None:
+        """Store `result` durably and end the hold. Until it expires, acquiring a completed key raises `AlreadyDone`.
 
-        `result`: up to 4,096 bytes of text. `retain`: 1 second to 30 days. When this returns, a majority of the cluster has stored
-        the result. Raises `LimitReached` if the cluster can store no more results; the hold then continues. After `UnknownOutcome`
-        call it again with the same result. If you leave the block instead, the lock is released and the result may or may not be
-        stored; the fence and the payment key still prevent that the work is done twice. Raises `LockLost`,
-        `LimitReached`, `Refused`, `Unreachable`, `UnknownOutcome`, `Unsuitable` (SQL and Redis), `TypeError`, `ValueError`.
+        If this raises and the block is left with an exception, the hold ends uncleanly.
+
+        Args:
+            result: Up to 4,096 bytes of text.
+            retain: Seconds to keep the result, from 1 second to 30 days.
+            key: The held key or keys whose work is done; the others are released. The default is all keys, with a warning in
+                the log if there are several.
+
+        Raises:
+            LockLost: The hold had already ended.
+            LimitReached: There is no room for the result. The lock is still held.
+            UnknownOutcome: The result may have been stored. Call again with the same result.
+            Unreachable: No node took the request.
+            Unsuitable: The store is Redis.
         """
-        await complete(self, result, retain)
+        await complete(self, result, retain, key)
 
 
 def check_text(what: str, text: str) -> None:

@@ -11,8 +11,9 @@ that concern no lock of this client, `sessions/` leases and renewal. The blockin
 from __future__ import annotations
 
 import asyncio
+import inspect
 import weakref
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 
 from holdfast.acquiring import Acquirer
@@ -21,12 +22,14 @@ from holdfast.cluster_calls import ClusterCalls
 from holdfast.connection.http import Encoding, Endpoints, HttpTransport, LateTransport, Steering
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
-from holdfast.decorator import OnHeld, P, R, locked_async, report_doubt, wait_of
+from holdfast.decorator import OnHeld, P, R, function_name, locked_async, report_doubt, wait_of
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
+from holdfast.exits import is_failure
 from holdfast.keys import keys_of
 from holdfast.late_writes import LateWrites
 from holdfast.lock import Lock
+from holdfast.once import OnceFunction, OnceKeywords, check_usage
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -287,6 +290,52 @@ class AsyncClient(ClusterCalls):
 
         return decorate
 
+    def once(
+        self, key: str, **keywords: Unpack[OnceKeywords]
+    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
+        """Decorate an `async def` so that it takes effect once for each key. Duplicate calls return the stored result.
+
+        If a call ends without a result, the key is in doubt: the next call runs `recover`, or raises `InDoubt`. A call may also
+        raise `PayloadMismatch`, `ResultNotStorable`, `ResultNotReadable` and the errors of `lock`. In the body and in `recover`,
+        `holdfast.current_grant()` has the `fence` and an `idempotency_key` for the provider.
+
+        Args:
+            key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
+            **keywords: The options below, and `ttl`, `max_hold`, `progress_within`, `context`, `on_at_risk`, `on_lost` of `lock`.
+                `retain`: seconds to keep the result; the default and maximum is 30 days.
+                `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
+                `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
+                to run the body again.
+                `no_effect`: exception classes that prove that the body changed nothing, so the next call may run it.
+                `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.
+                `wait`: seconds to wait for a concurrent call; the default is 30, and None is unlimited.
+
+        Returns:
+            The decorator, which keeps the signature of the function.
+
+        Raises:
+            Unsuitable: The store is Redis.
+            TypeError: The function or an option has the wrong type.
+            ValueError: A template or an option is invalid.
+        """
+        check_usage(self._settings, key)
+
+        def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+            if not inspect.iscoroutinefunction(function):
+                raise TypeError(
+                    f"{function_name(function)} is not an `async def`; use a client from holdfast.connect_sync"
+                )
+            call = OnceFunction(function, key, **keywords).call_async
+
+            @wraps(function)
+            async def run(*args: P.args, **kwargs: P.kwargs) -> R:
+                result: R = await call(self, args, kwargs)
+                return result
+
+            return run
+
+        return decorate
+
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
     ) -> Coroutine[Any, Any, bool]:
@@ -299,14 +348,18 @@ class AsyncClient(ClusterCalls):
         asked = ask(self._holds.client, key)
         return self._acquire_plain(key, wait, max_hold, self._caller(), asked)
 
-    def release_lock(self, key: str | Grant) -> Coroutine[Any, Any, bool]:
+    def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that was acquired by `acquire_lock`. Any task may do it, by the key or by the grant.
 
         A task that called `acquire_lock` for this key releases only its own lock, so a `finally` after a failed acquire does not
         release the lock of another task. Never raises: returns False if there is nothing to release (a warning in the log says
         why), or if the cluster has not acknowledged the release yet (it is repeated in the background).
+
+        `failed`: record a failed hold and keep its checkpoint, as a block does that is left by an exception.
         """
         found = self._holds.to_release(key, self._caller())
+        if failed and not isinstance(found, str):
+            found.mark_failed()
         if isinstance(found, str) or not self._loop.is_settled():
             return self._release_found(key, found)
         return self._release(found)  # the usual case, without a further coroutine
@@ -350,6 +403,7 @@ class AsyncClient(ClusterCalls):
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._sessions.has_failed = is_failure(exc)
         await self.aclose()
 
     async def aclose(self) -> None:
@@ -366,6 +420,12 @@ class AsyncClient(ClusterCalls):
     def _release(self, grant: Grant) -> Coroutine[Any, Any, bool]:
         session: Session = grant._session
         return session.release(grant, self._holds)
+
+    def _release_unused(self, grant: Grant) -> Coroutine[Any, Any, bool]:
+        """Release a grant that never reached its caller."""
+        if grant._entries == 1:
+            grant._outcome = "unused"
+        return self._release(grant)
 
     async def _acquire_plain(
         self,
@@ -390,7 +450,7 @@ class AsyncClient(ClusterCalls):
 
     async def _release_plain(self, key: str, holder: object) -> bool:
         grant = self._holds.plain(key, holder)
-        return grant is not None and await self._release(grant)
+        return grant is not None and await self._release_unused(grant)
 
     async def _release_found(self, key: str | Grant, found: Grant | str) -> bool:
         if isinstance(found, str):

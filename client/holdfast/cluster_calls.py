@@ -10,6 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast import wire
+from holdfast.async_grant import check_retain, check_text
 from holdfast.connection.http import Endpoints, NoAnswer, NotSent, Request
 from holdfast.connection.requester import ATTEMPT_SECONDS, refusal, unreachable
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
@@ -240,11 +241,36 @@ class ClusterCalls:
             raise not_held
         return Forced(tuple(ended), floor)
 
-    async def resolve(self, key: str, *, token: int, reason: str, operator: str) -> bool:
-        """Open a key that the hold with `token` left closed: in doubt, delayed, or done. False: no key is closed under that
-        token. After a lost response that can be the effect of this same call."""
+    async def resolve(
+        self,
+        key: str,
+        *,
+        token: int,
+        reason: str,
+        operator: str,
+        result: str | None = None,
+        retain: float | None = None,
+    ) -> bool:
+        """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
+
+        Args:
+            key: The closed key.
+            token: The token of the hold that closed it.
+            reason: Why, for the history.
+            operator: Who, for the history.
+            result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
+            retain: Seconds to keep `result`; the default is 30 days.
+
+        Returns:
+            False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
+        """
         check_key(key)
         body = {"key": key, "token": token, "reason": reason, "operator": operator}
+        if result is not None:
+            check_text("a result", result)
+            body["result"] = result
+        if retain is not None:
+            body["retain_ms"] = check_retain(retain)
         return bool((await self._act("resolve", body)).answer.body["resolved"])
 
     # -- requests

@@ -37,16 +37,16 @@ OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
 
-_grants: Final[contextvars.ContextVar[Grant]] = contextvars.ContextVar("holdfast grant")
+running_grant: Final[contextvars.ContextVar[Grant]] = contextvars.ContextVar("holdfast grant")
 
 
 def current_grant() -> Grant:
-    """The grant of the innermost `locked` function that is running, for its fence. Raises `LookupError` outside of one."""
+    """Return the grant of the innermost running `once` or `locked` function. Raise `LookupError` outside of one."""
     try:
-        return _grants.get()
+        return running_grant.get()
     except LookupError:
         raise LookupError(
-            "current_grant() is for the body of a function that is `locked`"
+            "current_grant() is for the body of a function that is `locked` or `once`"
         ) from None
 
 
@@ -78,7 +78,7 @@ def locked_async(
     """`function` under the lock that `lock_for(keys)` makes, for the asynchronous API. Raises `TypeError` and `ValueError`."""
     if not inspect.iscoroutinefunction(function):
         raise TypeError(
-            f"{_name(function)} is no `async def`: its body would not run inside the lock"
+            f"{function_name(function)} is no `async def`: its body would not run inside the lock"
         )
     keys_for = Keys(function, templates)
 
@@ -92,11 +92,11 @@ def locked_async(
                     report_doubt(error)
                     return None
                 raise
-            before = _grants.set(grant)
+            before = running_grant.set(grant)
             try:
                 return await function(*args, **kwargs)
             finally:
-                _grants.reset(before)
+                running_grant.reset(before)
 
     return run
 
@@ -108,15 +108,10 @@ def locked_blocking(
     on_held: OnHeld,
 ) -> Callable[P, R | None]:
     """The same for the blocking API."""
-    for runs_later in (
-        inspect.iscoroutinefunction,
-        inspect.isgeneratorfunction,
-        inspect.isasyncgenfunction,
-    ):
-        if runs_later(function):
-            raise TypeError(
-                f"{_name(function)} is a coroutine or a generator: its body would run after the lock was released"
-            )
+    if runs_later(function):
+        raise TypeError(
+            f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
+        )
     keys_for = Keys(function, templates)
 
     @functools.wraps(function)
@@ -129,21 +124,33 @@ def locked_blocking(
                     report_doubt(error)
                     return None
                 raise
-            before = _grants.set(grant)
+            before = running_grant.set(grant)
             try:
                 return function(*args, **kwargs)
             finally:
-                _grants.reset(before)
+                running_grant.reset(before)
 
     return run
+
+
+def runs_later(function: Callable[..., object]) -> bool:
+    """Return whether calling `function` only creates a coroutine or a generator."""
+    return (
+        inspect.iscoroutinefunction(function)
+        or inspect.isgeneratorfunction(function)
+        or inspect.isasyncgenfunction(function)
+    )
 
 
 class Keys:
     """The keys of one call of a function, from templates such as `"customer:{customer_id}:collect"`."""
 
     def __init__(self, function: Callable[..., object], templates: str | Sequence[str]) -> None:
-        self._name = _name(function)
+        self._name = function_name(function)
         self._signature = inspect.signature(function)
+        parameters = self._signature.parameters
+        is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
+        self._simple_names = parameters.keys() if is_simple else None
         self._templates = [
             self._parse(each) for each in ([templates] if isinstance(templates, str) else templates)
         ]
@@ -152,15 +159,28 @@ class Keys:
 
     def __call__(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> list[str]:
         """Raises `TypeError` for arguments that the function does not take, and `ValueError` for values that make no key."""
+        return self.render(self.bind(args, kwargs))
+
+    def bind(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return all arguments of a call by name, including defaults."""
+        names = self._simple_names
+        if names is not None and len(args) + len(kwargs) == len(names):
+            arguments = dict(zip(names, args, strict=False), **kwargs)
+            if arguments.keys() == names:
+                return arguments
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        return [
-            "".join(
-                text if path is None else text + self._render(path, bound.arguments)
-                for text, path in template
-            )
-            for template in self._templates
-        ]
+        return bound.arguments
+
+    def render(self, arguments: dict[str, Any]) -> list[str]:
+        """Return one key for each template."""
+        keys = []
+        for template in self._templates:
+            key = ""
+            for text, path in template:
+                key += text if path is None else text + self._render(path, arguments)
+            keys.append(key)
+        return keys
 
     def _parse(self, template: str) -> list[tuple[str, str | None]]:
         """Pieces of text, each with the path of the value that follows it."""
@@ -215,5 +235,6 @@ class Keys:
         return text
 
 
-def _name(function: Callable[..., object]) -> str:
+def function_name(function: Callable[..., object]) -> str:
+    """Return the name of `function` for messages."""
     return getattr(function, "__qualname__", type(function).__name__)

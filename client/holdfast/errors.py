@@ -183,6 +183,23 @@ class BadRequest(Refused):
         self.field: str | None = field
 
 
+class PayloadMismatch(Refused):
+    """The key of a `once` function was first used with different arguments. The body did not run, and a retry fails again: reject
+    the message, or give the new request its own key."""
+
+
+class ResultNotStorable(HoldfastError):
+    """The body of a `once` function ran, but its result is too large or of an unsupported type. The key is in doubt."""
+
+
+class ResultNotReadable(HoldfastError):
+    """The work of a `once` function is done, but the stored `closed.result` does not fit its return annotation."""
+
+    def __init__(self, message: str, *, closed: Closure | None = None) -> None:
+        super().__init__(message)
+        self.closed: Closure | None = closed
+
+
 class NotAllowed(Refused):
     """The credential is missing, unknown, or lacks the right: correct the credential, or get the right."""
 
@@ -227,6 +244,6 @@ class ClientClosed(HoldfastError):
 
 
 class Unsuitable(HoldfastError):
-    """The store of this address guarantees less than `require` demands, does not support the call (shared locks, `complete`, ...
-    in SQL and Redis), or is configured so that its guarantees do not hold (a Redis that may evict locks). It took no effect. The
+    """The store of this address guarantees less than `require` demands, does not support the call (shared locks in SQL, `once`
+    in Redis), or is configured so that its guarantees do not hold (a Redis that may evict locks). It took no effect. The
     message says what to change: the store, the requirement, or the server's setting."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 import sys
+import threading
 from typing import TYPE_CHECKING, Final, NoReturn
 
 if TYPE_CHECKING:
@@ -16,6 +17,15 @@ if TYPE_CHECKING:
 
 EXIT_STATUS: Final = 128 + signal.SIGTERM
 """What a shell reports of a process that SIGTERM killed."""
+
+
+terminated: Final = threading.Event()
+"""Set once `release_on_sigterm` has turned a SIGTERM into an exit."""
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether leaving a block with `error` means that its work failed. `sys.exit(0)` reports success."""
+    return error is not None and not (isinstance(error, SystemExit) and error.code in (0, None))
 
 
 def release_on_sigterm() -> bool:
@@ -35,4 +45,5 @@ def release_on_sigterm() -> bool:
 def _end(number: int, frame: FrameType | None) -> NoReturn:
     # A second signal during the unwinding must not interrupt the releasing; the sender has SIGKILL if that takes too long.
     signal.signal(number, signal.SIG_IGN)
+    terminated.set()
     sys.exit(EXIT_STATUS)

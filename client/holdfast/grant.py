@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from holdfast.errors import LockLost, LossCode, NotEnoughTime
+from holdfast.exits import is_failure
 from holdfast.keys import named
 from holdfast.results.granted import Granted
 from holdfast.runtime.forks import lineage
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from holdfast.results.locks import Previous
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.lease import Bound, Lease
+    from holdfast.table.operations import ReleaseOutcome
 
 STAYS_HERE: Final = (
     "a lock that is held stays in the process that holds it; hand on `grant.fence`, and keep the block open for as long as the "
@@ -63,9 +65,13 @@ class Grant:
         "_forks",
         "_holder",
         "_hooks",
+        "_is_attempt",
+        "_is_unclean_on_error",
         "_lease",
         "_lost",
         "_notes",
+        "_outcome",
+        "_recovering",
         "_session",
         "_state",
         "checkpoint_by_key",
@@ -138,6 +144,7 @@ class Grant:
             self.previous_horizon,
             self.checkpoint_by_key,
             self.limit,
+            self._recovering,
         ) = granted
         self._lease = lease
         self._bound = bound
@@ -150,6 +157,8 @@ class Grant:
         self._entries = 1  # blocks that are inside; more than one where a lock is re-entered
         self._forks = lineage.forks
         self._notes = 0  # checkpoints of this hold
+        self._outcome: ReleaseOutcome | None = None  # reported with the release
+        self._is_attempt = self._is_unclean_on_error = False
 
     @property
     def fence(self) -> int | None:
@@ -164,9 +173,28 @@ class Grant:
 
     @property
     def previous(self) -> Previous | None:
-        """The last hold before this one (of several keys: the newest). `ended` other than `released`: work may be half done."""
+        """The last hold before this one (of several keys: the newest). After a failed or unclean one, work may be half done."""
         known = [each for each in self.previous_by_key.values() if each is not None]
         return max(known, key=lambda each: each.token, default=None)
+
+    @property
+    def idempotency_key(self) -> str:
+        """Return the key to send to the provider from a `once` function: a UUID that is the same in every attempt.
+
+        Raises:
+            AttributeError: The grant is of an ordinary lock, whose key may serve many different payments.
+        """
+        from holdfast.fencing.idempotency import idempotency_uuid
+
+        if not self._is_attempt:
+            raise AttributeError(
+                "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
+            )
+        return idempotency_uuid(self.key, "once")
+
+    def mark_failed(self) -> None:
+        """Record the hold as failed when it is released, as if its block had raised an exception."""
+        self._outcome = "unclean" if self._is_unclean_on_error else "failed"
 
     def fence_for(self, key: str | None = None) -> int:
         """The fence of `key` (of the first one), for code that must have one. Raises `TypeError` if the hold has none, as that of
@@ -253,6 +281,11 @@ class Grant:
         # Keys may be personal data: they are left out.
         state = "lost" if self.is_lost else self._state
         return f"<Grant token={self.token} keys={len(self.keys)} {state} remaining={self.remaining():.3f}s>"
+
+    def _left_by(self, error: BaseException) -> None:
+        """Note the exception that leaves a block. Of re-entered blocks the outermost decides, because it may handle the error."""
+        if self._entries == 1 and self._outcome != "no_effect" and is_failure(error):
+            self.mark_failed()
 
     def _loss(self) -> tuple[LossCode, str] | None:
         if self._state != "held":

@@ -57,8 +57,10 @@ class Lock(Generic[G]):
         self._is_block = False
         return grant
 
-    async def release(self) -> None:
-        """Release the lock. Raises `LockLost` if it was lost in the meantime, and `RuntimeError` if it was not acquired."""
+    async def release(self, *, failed: bool = False) -> None:
+        """Release the lock, as a failed hold if `failed`. Raise `LockLost` if it was lost, and `RuntimeError` if it is not held."""
+        if failed and self._grant is not None:
+            self._grant.mark_failed()
         self._is_block = True
         await self.__aexit__(None, None, None)
 
@@ -88,6 +90,8 @@ class Lock(Generic[G]):
         if grant is None or task is None:
             raise RuntimeError("the lock was not entered")
         self._grant = self._task = None
+        if exc is not None:
+            grant._left_by(exc)
         if grant._entries > 1:
             grant._cancel_bodies.remove(self._cancel)
         else:
@@ -97,7 +101,8 @@ class Lock(Generic[G]):
         if self._has_cancelled:
             self._has_cancelled = False
             is_ours_alone = task.uncancel() <= self._cancelling_before
-        await self._client._release(grant)
+        if grant._state != "released":
+            await self._client._release(grant)
         if lost is None:
             return
         if exc is None or (is_ours_alone and isinstance(exc, asyncio.CancelledError)):

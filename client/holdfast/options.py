@@ -50,6 +50,7 @@ class HoldKeywords(TypedDict, total=False):
     on_unclean: OnUnclean
     delay: float | None
     require_clean: bool
+    unclean_on_error: bool
     on_at_risk: Callable[[Grant, float], object] | None
     on_lost: Callable[[Grant], object] | None
 
@@ -76,6 +77,7 @@ class LockOptions:
     `delay` seconds, or `refuse` every request until an operator resolves it.
     `require_clean`: do not acquire if the last hold expired or was forced.
     `on_at_risk(grant, seconds_left)`, `on_lost(grant)`: callbacks as of the client, for this lock only.
+    `unclean_on_error`: count leaving the block with an exception as an unclean end, for `on_unclean` and `require_clean`.
     """
 
     wait: float | None = 0.0
@@ -91,6 +93,7 @@ class LockOptions:
     require_clean: bool = False
     on_at_risk: Callable[[Grant, float], object] | None = None
     on_lost: Callable[[Grant], object] | None = None
+    unclean_on_error: bool = False
 
     def __post_init__(self) -> None:
         if self.ttl is not None:
@@ -148,6 +151,26 @@ class LockOptions:
         if self.ttl is not None:
             return self.ttl
         return usual if self.is_bounded else None
+
+
+@value
+class AttemptOptions(LockOptions):
+    """The options of one call of a `once` function."""
+
+    recover: bool = False
+    digest: str = ""
+
+    def __post_init__(self) -> None:
+        """Skip the checks, which ran when the function was decorated."""
+
+    def body(self) -> dict[str, Any]:
+        """Return the fields of the request."""
+        return {"attempt": {"digest": self.digest, "recover": self.recover}}
+
+    @property
+    def has_plain_terms(self) -> bool:
+        """Return False: an attempt is a term of the hold."""
+        return False
 
 
 _NAMES: Final = tuple(each.name for each in fields(LockOptions))

@@ -26,6 +26,7 @@ OWNER_BYTES_MAX: Final = 256
 CONTEXT_BYTES_MAX: Final = 128
 CHECKPOINT_BYTES_MAX: Final = 4_096
 RESULT_BYTES_MAX: Final = 4_096
+DIGEST_BYTES_MAX: Final = 128
 REASON_BYTES_MAX: Final = 512
 OPERATOR_BYTES_MAX: Final = 256
 LIMIT_MAX: Final = 1_000_000
@@ -40,6 +41,12 @@ BODY_BYTES_MAX: Final = 64 * 1024
 LIST_LIMIT_MAX: Final = 1_000
 INTEGER_MAX: Final = 2**53 - 1
 """The largest integer that every JSON reader keeps exactly."""
+
+# Event records get no new members, because earlier versions would reject an export that has them.
+REASON_FAILED: Final = "failed"
+"""The `reason` of the event that records the release of a failed hold."""
+CONTEXT_DONE: Final = "done"
+"""The `context` of the `resolved` event that marks a key as done."""
 
 
 class Code(StrEnum):
@@ -62,6 +69,7 @@ class Code(StrEnum):
     CLOSED = "closed"  # 409: nobody holds it, and it stays closed for a while after an unclean end; `closed` says how long
     IN_DOUBT = "in_doubt"  # 409: its last hold ended uncleanly; look, then resolve it
     ALREADY_DONE = "already_done"  # 409: the work was completed; `closed.result` is its result
+    PAYLOAD_MISMATCH = "payload_mismatch"  # 409: the key was used with another digest; do not retry
     NO_LONGER_KEPT = (
         "no_longer_kept"  # 410: events before the oldest that is kept were asked for; read anew
     )
@@ -93,6 +101,7 @@ HTTP_STATUS: Final[dict[Code, int]] = {
     Code.CLOSED: 409,
     Code.IN_DOUBT: 409,
     Code.ALREADY_DONE: 409,
+    Code.PAYLOAD_MISMATCH: 409,
     Code.NO_LONGER_KEPT: 410,
     Code.CONFLICT: 409,
     Code.SESSION_EXPIRED: 410,

@@ -8,6 +8,8 @@ Rules:
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import threading
 import weakref
@@ -18,9 +20,11 @@ from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.decorator import OnHeld, P, R, locked_blocking, wait_of
+from holdfast.decorator import OnHeld, P, R, function_name, locked_blocking, wait_of
 from holdfast.errors import ClientClosed, HoldfastError
+from holdfast.exits import is_failure
 from holdfast.keys import keys_of
+from holdfast.once import OnceFunction, OnceKeywords, check_usage
 from holdfast.options import HoldKeywords, LockKeywords, hooks_of, lock_options, shows_options
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolder
@@ -38,6 +42,7 @@ if TYPE_CHECKING:
     from holdfast.connection.http import Encoding
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
+    from holdfast.options import LockOptions
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -120,6 +125,11 @@ class Client(BlockingClusterCalls):
     def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
         return BlockingLock(self, keys_of(keys), lock_options(keywords, run=OnAThread))
 
+    def _lock_with(
+        self, keys: tuple[str, ...], options: LockOptions
+    ) -> BlockingLock[BlockingGrant]:
+        return BlockingLock(self, keys, options)
+
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
@@ -172,6 +182,28 @@ class Client(BlockingClusterCalls):
 
         return decorate
 
+    def once(
+        self, key: str, **keywords: Unpack[OnceKeywords]
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        """Decorate a blocking function so that it takes effect once for each key. See `AsyncClient.once`."""
+        check_usage(self._settings, key)
+
+        def decorate(function: Callable[P, R]) -> Callable[P, R]:
+            if inspect.iscoroutinefunction(function):
+                raise TypeError(
+                    f"{function_name(function)} is an `async def`; use a client from holdfast.connect"
+                )
+            call = OnceFunction(function, key, **keywords).call
+
+            @functools.wraps(function)
+            def run(*args: P.args, **kwargs: P.kwargs) -> R:
+                result: R = call(self, args, kwargs)
+                return result
+
+            return run
+
+        return decorate
+
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
     ) -> bool:
@@ -184,7 +216,7 @@ class Client(BlockingClusterCalls):
             give_back=lambda got: thread.client._release_plain(key, holder) if got else None,
         )
 
-    def release_lock(self, key: str | Grant) -> bool:
+    def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that was acquired by `acquire_lock`. Any thread may do it, and a signal handler. See
         `AsyncClient.release_lock`."""
         thread = self._here()
@@ -195,6 +227,8 @@ class Client(BlockingClusterCalls):
         if thread is None or isinstance(found, str):
             report_nothing_released(key, str(found))
             return False
+        if failed:
+            found.mark_failed()
         try:
             return thread.run(thread.client._release(found))
         except HoldfastError as error:
@@ -239,6 +273,8 @@ class Client(BlockingClusterCalls):
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if (thread := self._here()) is not None:
+            thread.client._sessions.has_failed = is_failure(exc)
         self.close()
 
     def close(self) -> None:

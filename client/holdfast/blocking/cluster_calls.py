@@ -126,8 +126,19 @@ class BlockingClusterCalls(ABC):
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run(work)
 
-    def resolve(self, key: str, *, token: int, reason: str, operator: str) -> bool:
+    def resolve(
+        self,
+        key: str,
+        *,
+        token: int,
+        reason: str,
+        operator: str,
+        result: str | None = None,
+        retain: float | None = None,
+    ) -> bool:
         """See `AsyncClient.resolve`."""
         thread = self._running()
-        work = thread.client.resolve(key, token=token, reason=reason, operator=operator)
+        work = thread.client.resolve(
+            key, token=token, reason=reason, operator=operator, result=result, retain=retain
+        )
         return thread.run(work)

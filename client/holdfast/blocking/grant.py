@@ -8,7 +8,7 @@ from holdfast.async_grant import checkpoint, complete
 from holdfast.grant import Grant
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Sequence
 
     from holdfast.sessions.session import Session
 
@@ -39,10 +39,12 @@ class BlockingGrant(Grant):
         self._raise_if_lost()  # first: a forked child has no event loop that could raise it
         self._runner.run(checkpoint(self, value))
 
-    def complete(self, result: str, *, retain: float) -> None:
+    def complete(
+        self, result: str, *, retain: float, key: str | Sequence[str] | None = None
+    ) -> None:
         """See `AsyncGrant.complete`."""
         self._raise_if_lost()
-        self._runner.run(complete(self, result, retain))
+        self._runner.run(complete(self, result, retain, key))
 
 
 def grants_of(runner: Runner) -> Callable[[], Grant]:

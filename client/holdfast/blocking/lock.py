@@ -45,8 +45,10 @@ class BlockingLock(Generic[G]):
         """Acquire without a block. Returns the grant. Raises `NotAcquired` if the lock is held. Any thread may call `release`."""
         return self.__enter__()
 
-    def release(self) -> None:
-        """Release the lock. Raises `LockLost` if it was lost in the meantime, and `RuntimeError` if it was not acquired."""
+    def release(self, *, failed: bool = False) -> None:
+        """Release the lock, as a failed hold if `failed`. Raise `LockLost` if it was lost, and `RuntimeError` if it is not held."""
+        if failed and self._entered is not None:
+            self._entered[1].mark_failed()
         self.__exit__(None, None, None)
 
     def __enter__(self) -> G:
@@ -56,7 +58,7 @@ class BlockingLock(Generic[G]):
             thread = self._client._running()
             grant = thread.run(
                 thread.client._acquire(self._keys, self._options, self._client._holder()),
-                give_back=thread.client._release,
+                give_back=thread.client._release_unused,
             )
         except BaseException:
             self._in_use.release()
@@ -75,8 +77,10 @@ class BlockingLock(Generic[G]):
         thread, grant = self._entered
         self._entered = None
         self._in_use.release()
+        if exc is not None:
+            grant._left_by(exc)
         lost = grant._lost_error()
-        if thread.is_ours and not thread.is_stopped:
+        if grant._state != "released" and thread.is_ours and not thread.is_stopped:
             thread.run(thread.client._release(grant))
         if lost is None:
             return

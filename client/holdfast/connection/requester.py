@@ -24,10 +24,12 @@ from holdfast.errors import (
     LimitReached,
     NoLongerKept,
     NotAllowed,
+    PayloadMismatch,
     Refused,
     UnknownOutcome,
     Unreachable,
 )
+from holdfast.keys import named
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES, why_not
 from holdfast.runtime.values import value
@@ -51,7 +53,9 @@ ASKS_PENDING_MAX: Final = 4
 
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
-NOT_ACQUIRED_CODES: Final = CLOSED_CODES | HELD_CODES | {wire.Code.DEADLOCK}
+NOT_ACQUIRED_CODES: Final = (
+    CLOSED_CODES | HELD_CODES | {wire.Code.DEADLOCK, wire.Code.PAYLOAD_MISMATCH}
+)
 
 
 @dataclass(slots=True)
@@ -357,6 +361,9 @@ def refusal(answer: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         field = body.get("field")
         return BadRequest(message, code=code, detail=detail, status=status, field=field)
+    if code == wire.Code.PAYLOAD_MISMATCH:
+        message = f"{named(keys[:1])} was first used with different arguments; a new request needs its own key"
+        return PayloadMismatch(message, code=code, detail=detail, status=status)
     if status in (401, 403):
         return NotAllowed(message, code=code, detail=detail, status=status)
     if code == wire.Code.LIMIT_REACHED:

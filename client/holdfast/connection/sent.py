@@ -86,10 +86,11 @@ class Sent(msgspec.Struct, eq=False):
                 {key: int(fence)},
                 (key,),
                 "exclusive",
-                {key: None if last is None else Previous(*last[:4])},
+                {key: None if last is None else Previous(*last[:5])},
                 horizon,
                 {key: None if note is None else Checkpoint(*note[:2])},
                 None,
+                result[8] if len(result) > 8 else None,
             )
             return tuple.__new__(Granted, parts)  # as `Granted(*parts)`, without a call of Python
         except (ValueError, LookupError, TypeError) as error:

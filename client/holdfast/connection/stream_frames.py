@@ -17,10 +17,20 @@ if TYPE_CHECKING:
 Entry = list[Any]
 
 _TERMS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
-_TERMS_FIELDS: Final = frozenset(_TERMS)
-_TERMS_DEFAULTS: Final = ("exclusive", None, "grant", None, False)
+_TERMS_FIELDS: Final = frozenset({*_TERMS, "attempt"})
+TERMS_DEFAULTS: Final = ("exclusive", None, "grant", None, False)
 _ACQUIRE_FIELDS: Final = frozenset(
-    {"session", "request_id", "key", "keys", "wait_ms", "settled", "owner", "context", *_TERMS}
+    {
+        "session",
+        "request_id",
+        "key",
+        "keys",
+        "wait_ms",
+        "settled",
+        "owner",
+        "context",
+        *_TERMS_FIELDS,
+    }
 )
 
 
@@ -40,8 +50,10 @@ def _acquire(body: Mapping[str, Any]) -> Entry | None:
     entry = [numbers.ACQUIRE, 0, session, request_id, names, body.get("wait_ms", 0)]
     entry += [body.get(each) for each in ("settled", "owner", "context")]
     if not _TERMS_FIELDS.isdisjoint(body):
-        defaults = zip(_TERMS, _TERMS_DEFAULTS, strict=True)
+        defaults = zip(_TERMS, TERMS_DEFAULTS, strict=True)
         entry += [body.get(each, default) for each, default in defaults]
+    if "attempt" in body:  # only then: older nodes refuse the longer entry
+        entry.append(body["attempt"])
     return entry
 
 
@@ -65,9 +77,11 @@ _SESSIONS: Final = f"{wire.API_PREFIX}/sessions"
 _LOCKS: Final = f"{wire.API_PREFIX}/locks"
 _ENTRIES: Final[dict[str, Callable[..., Entry | None]]] = {
     f"{_LOCKS}/acquire": _acquire,
-    f"{_LOCKS}/release": _plain(numbers.RELEASE, "session", "token"),
+    f"{_LOCKS}/release": _plain(numbers.RELEASE, "session", "token", optional="outcome"),
     f"{_LOCKS}/cancel": _plain(numbers.CANCEL, "session", "request_id"),
-    f"{_LOCKS}/complete": _plain(numbers.COMPLETE, "session", "token", "result", "retain_ms"),
+    f"{_LOCKS}/complete": _plain(
+        numbers.COMPLETE, "session", "token", "result", "retain_ms", optional="keys"
+    ),
     f"{_LOCKS}/checkpoint": _plain(
         numbers.CHECKPOINT, "session", "token", "value", optional="number"
     ),
@@ -108,6 +122,8 @@ def _granted(entry: Entry, body: Mapping[str, Any]) -> tuple[int, Mapping[str, A
     }
     if body.get("limit") is not None:
         answer["limit"] = body["limit"]
+    if len(rest) > 1:
+        answer["recovering"] = rest[1]
     return 200, answer
 
 
@@ -121,11 +137,13 @@ def _previous(told: list[Any] | None) -> dict[str, Any] | None:
     token, ended, *more = told
     previous = {"token": token, "ended": ended}
     if more:
-        floor, resolved, *_ = more
+        floor, resolved, *rest = more
         if floor is not None:
             previous["floor"] = floor
         if resolved:
             previous["resolved"] = True
+        if rest and rest[0]:
+            previous["failed"] = True
     return previous
 
 

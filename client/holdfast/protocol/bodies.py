@@ -13,6 +13,7 @@ import msgspec
 
 from holdfast.protocol.problems import bad_request
 from holdfast.reading.text_encoding import looks_like_utf16, marked_encoding
+from holdfast.table.operations import ReleaseOutcome
 
 # msgspec's messages are its own; `tests/http` fails if one of these three shapes changes.
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?$", re.DOTALL)
@@ -35,6 +36,11 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     session: str
 
 
+class AttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    digest: str
+    recover: bool | None = None
+
+
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     key: str | None = None
     keys: list[str] | None = None
@@ -50,11 +56,13 @@ class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     settled: int | None = None
     owner: str | None = None
     context: str | None = None
+    attempt: AttemptBody | None = None
 
 
 class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     session: str
+    outcome: ReleaseOutcome | None = None
 
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -62,6 +70,7 @@ class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     result: str
     retain_ms: int
+    keys: list[str] | None = None
 
 
 class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -83,6 +92,8 @@ class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     reason: str
     operator: str
+    result: str | None = None
+    retain_ms: int | None = None
 
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

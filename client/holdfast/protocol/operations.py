@@ -15,15 +15,19 @@ from holdfast.protocol.problems import bad_request
 from holdfast.table.operations import (
     PLAIN,
     Acquire,
+    Attempt,
     Cancel,
     Checkpoint,
     CloseSession,
     Complete,
+    CompleteKeys,
     ForceRelease,
     OpenSession,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     Resolve,
+    ResolveDone,
     Terms,
 )
 
@@ -120,6 +124,15 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
     if body.wait_ms != 0:
         fields.in_range("wait_ms", body.wait_ms, 0, limits.wait_ms_max)
     terms = _terms(body)
+    if (attempt := body.attempt) is not None:
+        if terms is not PLAIN:
+            raise bad_request(
+                "attempt", "cannot be combined with mode shared, on_unclean or require_clean"
+            )
+        if not attempt.digest:
+            raise bad_request("attempt.digest", "is empty")
+        fields.text("attempt.digest", attempt.digest, wire.DIGEST_BYTES_MAX)
+        terms = Terms(attempt=Attempt(keys[0], attempt.digest, bool(attempt.recover)))
     _check_request_id(body)
     return Acquire(
         keys=keys,
@@ -185,13 +198,24 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
 
 
 def release(body: bodies.ReleaseBody) -> Release:
-    return Release(fields.session(body.session), fields.token(body.token))
+    session, token = fields.session(body.session), fields.token(body.token)
+    if body.outcome is None:
+        return Release(session, token)
+    return ReleaseWithOutcome(session, token, body.outcome)
 
 
 def complete(body: bodies.CompleteBody) -> Complete:
-    fields.in_range("retain_ms", body.retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
-    result = fields.payload("result", body.result, wire.RESULT_BYTES_MAX)
-    return Complete(fields.session(body.session), fields.token(body.token), result, body.retain_ms)
+    _check_done_record(body.result, body.retain_ms)
+    session, token = fields.session(body.session), fields.token(body.token)
+    if body.keys is None:
+        return Complete(session, token, body.result, body.retain_ms)
+    keys = fields.keys(body.keys, wire.KEYS_PER_ACQUIRE_MAX)
+    return CompleteKeys(session, token, body.result, body.retain_ms, keys)
+
+
+def _check_done_record(result: str, retain_ms: int) -> None:
+    fields.in_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
+    fields.payload("result", result, wire.RESULT_BYTES_MAX)
 
 
 def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
@@ -224,7 +248,14 @@ def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
 
 def resolve(body: bodies.ResolveBody) -> Resolve:
     key, token = fields.key("key", body.key), fields.token(body.token)
-    return Resolve(key, token, *_said(body.reason, body.operator))
+    reason, operator = _said(body.reason, body.operator)
+    if body.result is None:
+        if body.retain_ms is not None:
+            raise bad_request("retain_ms", "requires result; without a result the key is reopened")
+        return Resolve(key, token, reason, operator)
+    retain_ms = wire.RETAIN_MS_MAX if body.retain_ms is None else body.retain_ms
+    _check_done_record(body.result, retain_ms)
+    return ResolveDone(key, token, reason, operator, body.result, retain_ms)
 
 
 def _said(reason: str, operator: str) -> tuple[str, str]:

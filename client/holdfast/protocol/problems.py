@@ -55,6 +55,7 @@ _TITLES: Final = {
     Code.CLOSED: "Closed for a while",
     Code.IN_DOUBT: "In doubt until an operator resolves it",
     Code.ALREADY_DONE: "The work was completed",
+    Code.PAYLOAD_MISMATCH: "The key was used with different arguments",
     Code.NO_LONGER_KEPT: "Dropped from the event log",
     Code.CONFLICT: "The same name was used for another request",
     Code.SESSION_EXPIRED: "The session has ended",

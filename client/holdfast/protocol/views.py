@@ -50,12 +50,14 @@ class QueuedView(msgspec.Struct, frozen=True):
 
 
 class PreviousView(msgspec.Struct, omit_defaults=True, frozen=True):
-    """`floor` only of a forced end; `resolved` only if an operator has looked into an unclean one."""
+    """`floor` only of a forced end; `resolved` only if an operator has looked into an unclean one; `failed` only if the
+    holder released it with the work unfinished."""
 
     token: int
     ended: str
     floor: int | None = None
     resolved: bool = False
+    failed: bool = False
 
 
 class CheckpointView(msgspec.Struct, frozen=True):
@@ -150,6 +152,7 @@ class GrantView(msgspec.Struct, frozen=True):
     previous_horizon: int
     checkpoint: CheckpointView | dict[str, CheckpointView | None] | None
     limit: int | msgspec.UnsetType = msgspec.UNSET
+    recovering: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
@@ -263,7 +266,9 @@ def queued_view(waiter: WaiterView, session_ref: Callable[[str], str]) -> Queued
 def previous_view(previous: Previous | None) -> PreviousView | None:
     if previous is None:
         return None
-    return PreviousView(previous.token, previous.ended, previous.floor, previous.resolved)
+    return PreviousView(
+        previous.token, previous.ended, previous.floor, previous.resolved, previous.failed
+    )
 
 
 def checkpoint_view(note: Note | None) -> CheckpointView | None:
@@ -317,6 +322,7 @@ def grant_view(granted: Granted) -> GrantView:
         granted.previous_horizon,
         _by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
+        msgspec.UNSET if granted.recovering is None else granted.recovering,
     )
 
 

@@ -27,6 +27,11 @@ class Closure:
     remaining: float | None
     result: str | None
 
+    @property
+    def failed(self) -> bool:
+        """Return whether a failed hold closed the key. A clean release never closes one."""
+        return self.ended == "released"
+
 
 @dataclass(frozen=True, slots=True)
 class ClosedPage:

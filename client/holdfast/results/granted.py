@@ -29,6 +29,7 @@ class Granted(NamedTuple):
     previous_horizon: int
     checkpoint_by_key: Mapping[str, Checkpoint | None]
     limit: int | None
+    recovering: int | None = None
 
 
 def granted_by_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
@@ -45,4 +46,5 @@ def granted_by_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
         int(body.get("previous_horizon") or 0),
         checkpoints_by_key(keys, body.get("checkpoint")),
         body.get("limit"),
+        body.get("recovering"),
     )

@@ -25,12 +25,13 @@ MS_PER_SECOND = wire.MS_PER_SECOND
 class Previous:
     """The last hold of a key before this one. `ended`: `released` or `completed`, or `expired` / `forced`, in which case the work
     of that holder may be half done. `floor`: the token that a forced end took, which the resource ought to know. `resolved`: an
-    operator has looked into an unclean end."""
+    operator has looked into an unclean end. `failed`: it was `released` after an error, so its work may be half done too."""
 
     token: int
     ended: str
     floor: int | None = None
     resolved: bool = False
+    failed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,7 @@ def previous_of(raw: object) -> Previous | None:
         str(raw["ended"]),
         raw.get("floor"),
         bool(raw.get("resolved", False)),
+        bool(raw.get("failed", False)),
     )
 
 
@@ -128,7 +130,7 @@ def previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | 
     """`previous` of an acquire: one value for one key; a list in the order of the keys, or a mapping, for several."""
     if isinstance(raw, list):
         return {key: previous_of(each) for key, each in zip(keys, raw, strict=False)}
-    if isinstance(raw, dict) and "token" not in raw:
+    if isinstance(raw, dict) and not isinstance(raw.get("token"), int):
         return {key: previous_of(raw.get(key)) for key in keys}
     return {key: previous_of(raw) for key in keys}
 

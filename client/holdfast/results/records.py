@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import CONTEXT_DONE, MS_PER_SECOND, REASON_FAILED
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +35,16 @@ class Record:
     operator: str | None
     reason: str | None
     raw: Mapping[str, Any] = field(repr=False, compare=False)
+
+    @property
+    def failed(self) -> bool:
+        """Return whether this is the end of a hold that was released after an error."""
+        return (self.kind, self.ended, self.reason) == ("ended", "released", REASON_FAILED)
+
+    @property
+    def marked_done(self) -> bool:
+        """Return whether an operator resolved the key as done, rather than reopening it."""
+        return self.kind == "resolved" and self.context == CONTEXT_DONE
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,8 +37,11 @@ def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcq
         return None
     closed = closure_of(body.get("closed"))
     if code == Code.IN_DOUBT:
-        by = "" if closed is None else f": its last hold (token {closed.token}) {closed.ended}"
-        return InDoubt(f"{named(keys)} is in doubt{by}", keys=keys, closed=closed)
+        message = f"{named(keys)} is in doubt"
+        if closed is not None:
+            ended = "failed" if closed.failed else closed.ended
+            message = f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
+        return InDoubt(message, keys=keys, closed=closed)
     if closed is None:  # a node that does not say why: still nobody got the lock
         return NotAcquired(f"{named(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE:

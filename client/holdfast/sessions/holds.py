@@ -94,6 +94,13 @@ class Holds:
         held = {grant.token: grant for on_key in self._by_key.values() for grant in on_key.values()}
         return [each for each in held.values() if getattr(each._holder, "thread", None) in running]
 
+    def fail_unfinished(self, *, include_plain: bool) -> None:
+        """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
+        for on_key in self._by_key.values():
+            for grant in on_key.values():
+                if grant._outcome is None and (include_plain or grant.token not in self._plain):
+                    grant.mark_failed()
+
     def are_plain(self, tokens: Collection[int]) -> bool:
         """Whether all of them come from `acquire_lock`, and none from a block that may have ended."""
         return self._plain.issuperset(tokens)

@@ -16,6 +16,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.errors import ClientClosed
+from holdfast.exits import terminated
 from holdfast.runtime.background import Chores
 from holdfast.sessions.session import Session
 
@@ -57,6 +58,8 @@ class Sessions:
         self._opening: asyncio.Task[Session] | None = None
         self._open: dict[Session, None] = {}
         self.is_closed: bool = False
+        self.has_failed: bool = False
+        """Whether an exception is closing the client."""
         self.at_work: frozenset[int] = frozenset()
         """Tokens of holds whose threads go on when the client is closed."""
         self.at_end: Callable[[], Awaitable[None]] | None = None
@@ -153,6 +156,7 @@ class Sessions:
 
     async def _close_all(self) -> None:
         try:
+            self._holds.fail_unfinished(include_plain=self.has_failed or terminated.is_set())
             still_open = [each for each in self._open if not each.ended.done()]
             closing = (each.close(CLOSE_SECONDS, self.at_work) for each in still_open)
             await asyncio.gather(*closing)

@@ -30,10 +30,11 @@ from holdfast.connection.requester import (
     seconds_of_wait,
     wait_ms_of,
 )
+from holdfast.connection.stream_frames import TERMS_DEFAULTS
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.grant import LEASE_RAN_OUT, loss_of
 from holdfast.keys import named
-from holdfast.options import DEFAULTS
+from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.protocol.stream_wire import ACQUIRE, RELEASE
 from holdfast.results.granted import Granted, granted_by_body
 from holdfast.runtime.background import Chores
@@ -190,15 +191,20 @@ class Session:
         first: Granted | Answer | Unanswered | None = None
         sent = None
         try:
-            if len(keys) == 1 and (options is DEFAULTS or options.has_plain_terms):
-                key = keys[0]
-                entry = [ACQUIRE, 0, self.id, request_id, key, 0, settled or None, None, context]
+            is_attempt = type(options) is AttemptOptions
+            if options is DEFAULTS or is_attempt or options.has_plain_terms:
+                names = keys[0] if len(keys) == 1 else keys
+                entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
+                if is_attempt:
+                    entry += (*TERMS_DEFAULTS, options.body()["attempt"])
                 if options is DEFAULTS or (left := wait_until - self._clock.now()) <= 0.0:
                     sent = self._requester.send(entry, self._attempt_seconds)
                 else:
                     sent = self._send_wait(entry, left)
-                if sent is not None:
-                    first = sent.granted(await sent.future, key)
+                if sent is not None and len(keys) == 1:
+                    first = sent.granted(await sent.future, keys[0])
+                elif sent is not None:
+                    first = sent.outcome(await sent.future, {"session": self.id, "keys": keys})
         except BaseException:
             if sent is not None:
                 sent.forget()
@@ -290,8 +296,9 @@ class Session:
         grant._state = "released"
         token = grant.token
         self._holds.pop(token, None)
-        entry = [RELEASE, 0, self.id, token]
-        first, sent = None, self._requester.send(entry, self._attempt_seconds)
+        first, sent, outcome = None, None, grant._outcome
+        if outcome is None:
+            sent = self._requester.send([RELEASE, 0, self.id, token], self._attempt_seconds)
         if sent is not None:
             try:
                 result = await sent.future
@@ -304,11 +311,17 @@ class Session:
                     self.end_if_idle()
                 return True
             first = sent.outcome(result, {})
-        request = session_requests.release(self.id, token)
+        return await self._ask_release(grant, first)
+
+    async def _ask_release(self, grant: Grant, first: Answer | Unanswered | None) -> bool:
+        """Retry a release until it is answered. `first` is the result of an attempt that was already made."""
+        request = session_requests.release(self.id, grant.token, grant._outcome)
+        if grant._outcome is not None:
+            self._unacknowledged.outcomes[grant.token] = request
         give_up_at = self._clock.now() + self._patience
         try:
-            conclusion = await self._requester.ask(
-                request, give_up_at=give_up_at, ended=self.ended, first=first
+            answer = await session_requests.ask_with_fallback(
+                self._requester, request, give_up_at, self.ended, first
             )
         except BaseException as error:
             # Whatever the outcome of this attempt, another one with the same token does nothing twice.
@@ -319,7 +332,6 @@ class Session:
                 )
                 return False
             raise
-        answer = conclusion.answer
         is_released = answer.status < 400
         if not is_released:
             log.warning("release of token %d: %s", grant.token, refusal(answer))
@@ -327,6 +339,7 @@ class Session:
             if answer.body.get("code") not in OVER_CODES:
                 self._unacknowledged.release(request)
                 return False
+        self._unacknowledged.outcomes.pop(grant.token, None)
         if not self.is_open:
             self.end_if_idle()
         return is_released
@@ -368,8 +381,9 @@ class Session:
     def give_back(self, token: int) -> None:
         """Release a grant that arrived after the session had ended locally. No caller has seen it, so it need not expire like the
         other holds of the session."""
+        request = session_requests.release(self.id, token, "unused")
+        self._unacknowledged.outcomes[token] = request
         self.run_out()
-        request = session_requests.release(self.id, token)
         self._callbacks.spawn(self._try(request, self.lease.ttl), "give back")
 
     def _send_wait(self, entry: Entry, left: float) -> Sent | None:
@@ -439,13 +453,18 @@ class Session:
 
         `at_work`: tokens of holds whose threads cannot be stopped. They are left to expire, like those of a lost session, and all
         else that the session has is released piece by piece."""
-        requests = [session_requests.close(self.id)]
-        if not self._holds.keys().isdisjoint(at_work):
-            ended = [token for token in self._holds if token not in at_work]
-            requests = [session_requests.release(self.id, token) for token in ended]
-            requests += self._unacknowledged.requests()
+        is_at_work = not self._holds.keys().isdisjoint(at_work)
+        releases = []
+        for token, grant in self._holds.items():
+            if token not in at_work and grant._outcome is not None:
+                request = session_requests.release(self.id, token, grant._outcome)
+                self._unacknowledged.outcomes[token] = request
+            elif token not in at_work and is_at_work:
+                releases.append(session_requests.release(self.id, token))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
-        return all(await asyncio.gather(*(self._try(each, seconds) for each in requests)))
+        if is_at_work:
+            return await self._try_all(releases + self._unacknowledged.requests(), seconds)
+        return await self._close(seconds)
 
     def retire(self) -> None:
         """No new acquires. The session ends as soon as it holds nothing and no request is open."""
@@ -478,17 +497,29 @@ class Session:
             self.end(f"the cluster ended the session ({code})", close=False)
 
     async def _close(self, seconds: float) -> bool:
-        return await self._try(session_requests.close(self.id), seconds)
+        """Close the session at the cluster, or leave it to expire if unfinished holds cannot be reported first."""
+        give_up_at = self._clock.now() + seconds
+        if not await self._try_all(self._unacknowledged.before_close(), seconds):
+            return False
+        return await self._try(session_requests.close(self.id), give_up_at - self._clock.now())
+
+    async def _try_all(self, requests: list[Request], seconds: float) -> bool:
+        """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
+        give_up_at = self._clock.now() + seconds
+        if requests and not await self._try(requests[0], seconds):
+            return False
+        seconds = give_up_at - self._clock.now()
+        return all(await asyncio.gather(*(self._try(each, seconds) for each in requests[1:])))
 
     async def _try(self, request: Request, seconds: float) -> bool:
         """Send a request that only shortens the waits of others: the end of the session has the same effect."""
         give_up_at = self._clock.now() + seconds
         try:
-            conclusion = await self._requester.ask(request, give_up_at=give_up_at)
+            answer = await session_requests.ask_with_fallback(self._requester, request, give_up_at)
         except (Unreachable, UnknownOutcome) as error:
             log.warning("the session is left to end by itself: %s", error)
             return False
-        return conclusion.answer.status < 400
+        return answer.status < 400 or answer.body.get("code") in OVER_CODES
 
     def run_out(self) -> None:
         """The lease has ended by this client's own clock."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
@@ -10,8 +11,16 @@ from holdfast.options import DEFAULTS
 from holdfast.results.locks import MS_PER_SECOND
 
 if TYPE_CHECKING:
+    import asyncio
+
+    from holdfast.connection.attempts import Unanswered
+    from holdfast.connection.http import Answer
+    from holdfast.connection.requester import Requester
     from holdfast.options import LockOptions
     from holdfast.sessions.lease import RequestIds
+    from holdfast.table.operations import ReleaseOutcome
+
+log: logging.Logger = logging.getLogger("holdfast")
 
 _SESSIONS: Final = f"{wire.API_PREFIX}/sessions"
 _LOCKS: Final = f"{wire.API_PREFIX}/locks"
@@ -59,9 +68,36 @@ def acquire(
     return Request("POST", f"{_LOCKS}/acquire", body, Lane.ACQUIRE)
 
 
-def release(session: str, token: int) -> Request:
+def release(session: str, token: int, outcome: ReleaseOutcome | None = None) -> Request:
     """End one hold."""
-    return Request("POST", f"{_LOCKS}/release", {"token": token, "session": session})
+    body: dict[str, Any] = {"token": token, "session": session}
+    if outcome is not None:
+        body["outcome"] = outcome
+    return Request("POST", f"{_LOCKS}/release", body)
+
+
+async def ask_with_fallback(
+    requester: Requester,
+    request: Request,
+    give_up_at: float,
+    ended: asyncio.Future[str] | None = None,
+    first: Answer | Unanswered | None = None,
+) -> Answer:
+    """Send a request. If a cluster below format level 5 refuses the outcome of a release, free the lock without it."""
+    answer = (await requester.ask(request, give_up_at=give_up_at, ended=ended, first=first)).answer
+    body = request.body or {}
+    if "outcome" not in body or answer.body.get("code") not in (
+        wire.Code.BAD_REQUEST,
+        wire.Code.CONFLICT,
+    ):
+        return answer
+    log.log(
+        logging.WARNING if body["outcome"] == "unclean" else logging.INFO,
+        "token %d is released as a clean end, because the cluster cannot record failed holds; upgrade all nodes",
+        body["token"],
+    )
+    plain = release(body["session"], body["token"])
+    return (await requester.ask(plain, give_up_at=give_up_at, ended=ended)).answer
 
 
 def cancel(session: str, request_id: int) -> Request:

@@ -39,6 +39,8 @@ class Unacknowledged:
         self._lease = lease
         self._ids = ids
         self._releases: list[Request] = []
+        self.outcomes: dict[int, Request] = {}
+        """Releases with an outcome, by token, from before they are sent. Closing the session first would make them clean ends."""
 
     def begin(self, chores: Chores) -> None:
         """On the running event loop. Requests that an earlier loop left unfinished continue."""
@@ -51,10 +53,15 @@ class Unacknowledged:
 
     def requests(self) -> list[Request]:
         """All of them, for who cannot close the session to the same effect."""
-        unsettled = self._ids.unsettled()
-        return self._releases + [
-            session_requests.cancel(self._session.id, each) for each in unsettled
+        plain = [each for each in self._releases if "outcome" not in (each.body or ())]
+        return plain + self.before_close()
+
+    def before_close(self) -> list[Request]:
+        """Return the requests that must precede a close, because the close would record their holds as finished work."""
+        cancels = [
+            session_requests.cancel(self._session.id, each) for each in self._ids.unsettled()
         ]
+        return [*self.outcomes.values(), *cancels]
 
     def release(self, request: Request) -> None:
         """Repeat a release."""
@@ -85,7 +92,7 @@ class Unacknowledged:
 
     async def _repeat(self, request: Request) -> None:
         while True:
-            answer = (await self._requester.ask(request, give_up_at=math.inf)).answer
+            answer = await session_requests.ask_with_fallback(self._requester, request, math.inf)
             if answer.status < 400:
                 break
             log.warning("%s: %s", request.path, refusal(answer))
@@ -94,5 +101,6 @@ class Unacknowledged:
             await try_elsewhere(self._requester, answer, self._lease.ttl)
         if request in self._releases:
             self._releases.remove(request)
+            self.outcomes.pop((request.body or {})["token"], None)
         self._session.end_if_gone(answer)
         self._session.end_if_idle()

@@ -33,7 +33,7 @@ from holdfast.table import (
     Outcome,
     Queued,
     Refused,
-    Release,
+    ReleaseWithOutcome,
     Withdraw,
 )
 from holdfast.table.levels import HIGHEST
@@ -272,7 +272,7 @@ class MemoryNode:
             outcome, operation = waiting.outcome, waiting.operation
             is_named = isinstance(operation, Acquire) and operation.request_id is not None
             if isinstance(outcome, Granted) and not is_named:
-                self._submit(Release(outcome.session, outcome.token))
+                self._submit(ReleaseWithOutcome(outcome.session, outcome.token, "unused"))
 
 
 class Timekeeper:

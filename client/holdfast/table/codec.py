@@ -76,8 +76,8 @@ _UNREADABLE: Final = (ValueError, RecursionError)
 
 def encode_operation(operation: Operation) -> Encoded:
     """The bytes of an operation; plain terms take none."""
-    fields: object = operation
-    if type(operation) is Acquire and (operation.terms is PLAIN or operation.terms == PLAIN):
+    fields: Operation | tuple[Any, ...] = operation
+    if type(operation) is Acquire and (terms := operation.terms).attempt is None:
         fields = (
             _ACQUIRE,
             operation.keys,
@@ -89,6 +89,8 @@ def encode_operation(operation: Operation) -> Encoded:
             operation.owner,
             operation.context,
         )
+        if terms is not PLAIN and terms != PLAIN:
+            fields += (encode_terms(terms),)
     try:
         return Encoded(_encode(fields))
     except UnicodeEncodeError:
@@ -131,8 +133,9 @@ def _from_primitives(raw: Any) -> Operation:
 
 
 def encode_terms(terms: Terms) -> list[Any]:
+    """Return the fields of `terms`, omitting an absent attempt: levels below 5 do not have that field."""
     primitives: list[Any] = msgspec.to_builtins(terms)
-    return primitives
+    return primitives[:-1] if terms.attempt is None else primitives
 
 
 def decode_terms(raw: object) -> Terms:

@@ -62,11 +62,13 @@ class History:
         keys: tuple[str, ...],
         ended: Ended,
         floor: int | None = None,
+        by_key: dict[str, Previous] | None = None,
     ) -> None:
+        """Record the end of a hold. `by_key` gives each key its own record; keys missing from it keep the one they have."""
         previous, heap, endings = self.previous, self.previous_heap, self.endings
         ending = Previous(token, ended, floor)
-        for key in keys:
-            previous[key] = ending
+        for key in keys if by_key is None else by_key:
+            previous[key] = ending if by_key is None else by_key[key]
             if heap is not None:
                 heappush(heap.items, (token, key))
         endings[token] = (session, ended)
@@ -95,7 +97,14 @@ class History:
     def is_unclean(self, key: str) -> bool:
         """Whether the last stored hold of `key` ended uncleanly, and no operator has checked it."""
         previous = self.previous.get(key)
-        return previous is not None and previous.ended in UNCLEAN and not previous.resolved
+        if previous is None or previous.resolved:
+            return False
+        return previous.ended in UNCLEAN if previous.unclean is None else previous.unclean
+
+    def is_unfinished(self, key: str) -> bool:
+        """Return whether the last stored hold of `key` failed, expired or was forced."""
+        previous = self.previous.get(key)
+        return previous is not None and (previous.failed or previous.ended in UNCLEAN)
 
     def resolve(self, key: str, token: int) -> bool:
         """An operator has checked the unclean end of this hold. False: it is not the last one of `key`, or ended cleanly."""
@@ -121,7 +130,7 @@ class History:
 
     def forget_clean_ends(self, horizon: int) -> None:
         """Delete the records of clean ends: each such hold may have been followed by another one, up to `horizon`."""
-        kept = [each for each in self.previous.items() if each[1].ended in UNCLEAN]
+        kept = [each for each in self.previous.items() if self.is_unfinished(each[0])]
         self.previous, self.previous_heap, self.horizon = {}, None, horizon
         for key, previous in kept:
             self.remember(key, previous)

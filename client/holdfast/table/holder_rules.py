@@ -5,19 +5,21 @@ Rule: as in `rules.py`. Only an exclusive holder may use them; one of several ho
 
 from __future__ import annotations
 
-from .operations import Checkpoint, Complete, Origin
+from .attempts import check_room
+from .checkpoints import store_checkpoint
+from .operations import Checkpoint, Complete, CompleteKeys, Origin
 from .outcomes import Checkpointed, Completed, Note, Refused
 from .records import Closure, Hold
-from .refusals import conflict, not_held, too_many
+from .refusals import conflict, not_held
 from .rules import remove_session
 from .state import Out, State
 from .steps import Steps, begin
-from .table import closing, drop_checkpoint, end_hold, promote
+from .table import end_hold, link_closure, promote, refuse_waiters_of
 from .validation import check_checkpoint, check_complete
 
 
 def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Steps | None:
-    """End the hold. Its keys stay closed, and requests for them get the result instead."""
+    """End the hold. The completed keys stay closed, and requests for them get the result instead."""
     hold = _hold_of(state, operation.session, operation.token)
     refusal = check_complete(operation)
     if refusal is None and hold is None:
@@ -26,25 +28,42 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
     if refusal is not None or hold is None:
         out.append((origin, refusal or not_held(None)))
         return None
-    refusal = _not_exclusive(hold) or _no_room_for_result(state, hold, operation.result)
+    attempt, keys = hold.terms.attempt, _work_keys(hold)
+    refusal = _not_exclusive(hold)
+    if refusal is None and type(operation) is CompleteKeys:
+        if not operation.keys or not set(operation.keys).issubset(keys):
+            refusal = conflict("keys", "name keys of this hold; of an attempt, only its first key")
+        keys = tuple([key for key in keys if key in operation.keys])
+    if refusal is None and attempt is None:
+        refusal = check_room(state, len(keys), len(keys) * len(operation.result.encode()))
     if refusal is not None:
         out.append((origin, refusal))
         return None
     session = state.sessions[hold.session]
-    end_hold(state, session, hold, "completed")
+    end_hold(state, session, hold, "completed", completed=keys)
     if session.implicit:
         remove_session(state, session, "completed")
     out.append((origin, Completed(hold.token, operation.retain_ms)))
-    return begin(_close_done(state, hold, operation, out))
+    deadline_ms = state.cluster_time_ms + operation.retain_ms
+    result, digest = operation.result, None if attempt is None else attempt.digest
+    for key in keys:
+        link_closure(
+            state, Closure(key, "done", hold.token, "completed", deadline_ms, result, digest)
+        )
+    return begin(_answer_waiters(state, hold, out)) if state.queues else None
 
 
-def _close_done(state: State, hold: Hold, operation: Complete, out: Out) -> Steps:
-    changed: dict[str, None] = {}
-    for key in hold.keys:
-        deadline_ms = state.cluster_time_ms + operation.retain_ms
-        closure = Closure(key, "done", hold.token, "completed", deadline_ms, operation.result)
-        yield from closing(state, closure, changed, out)
+def _answer_waiters(state: State, hold: Hold, out: Out) -> Steps:
+    """Give the result to the waiters of the completed keys, and promote those of the released keys."""
+    changed = dict.fromkeys(hold.keys)
+    for closure in state.done[hold.token]:
+        yield from refuse_waiters_of(state, closure, changed, out)
     yield from promote(state, changed, out) or ()
+
+
+def _work_keys(hold: Hold) -> tuple[str, ...]:
+    """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
+    return hold.keys if hold.terms.attempt is None else hold.keys[:1]
 
 
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) -> None:
@@ -58,16 +77,9 @@ def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) ->
         out.append((origin, Checkpointed(hold.token)))
         return
     if refusal is None and hold is not None:
-        refusal = _no_room_for_note(state, hold, operation.value)
-    if refusal is not None or hold is None:
-        out.append((origin, refusal or not_held(None)))
-        return
-    note = Note(hold.token, operation.value, operation.number or 0)
-    for key in hold.keys:
-        drop_checkpoint(state, key)
-        state.checkpoints[key] = note
-        state.tally.checkpoint_bytes += len(note.value.encode())
-    out.append((origin, Checkpointed(hold.token)))
+        note = Note(hold.token, operation.value, operation.number or 0)
+        refusal = store_checkpoint(state, _work_keys(hold), note)
+    out.append((origin, refusal or Checkpointed(operation.token)))
 
 
 def _is_late(state: State, hold: Hold, number: int | None) -> bool:
@@ -107,25 +119,3 @@ def _not_exclusive(hold: Hold) -> Refused | None:
     if hold.terms.mode == "exclusive":
         return None
     return conflict("token", "this hold is shared; only an exclusive one can do this")
-
-
-def _no_room_for_result(state: State, hold: Hold, result: str) -> Refused | None:
-    limits, tally = state.limits, state.tally
-    if tally.closed["done"] + len(hold.keys) > limits.done_max:
-        return too_many("done_max", limits.done_max, "keys remembered as done")
-    if tally.done_bytes + len(hold.keys) * len(result.encode()) > limits.done_bytes_max:
-        return too_many("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
-    return None
-
-
-def _no_room_for_note(state: State, hold: Hold, value: str) -> Refused | None:
-    limits = state.limits
-    replaced = [note for key in hold.keys if (note := state.checkpoints.get(key)) is not None]
-    count = len(state.checkpoints) - len(replaced) + len(hold.keys)
-    size = state.tally.checkpoint_bytes + len(hold.keys) * len(value.encode())
-    size -= sum(len(note.value.encode()) for note in replaced)
-    if count > limits.checkpoints_max:
-        return too_many("checkpoints_max", limits.checkpoints_max, "keys with a checkpoint")
-    if size > limits.checkpoint_bytes_max:
-        return too_many("checkpoint_bytes_max", limits.checkpoint_bytes_max, "bytes of checkpoints")
-    return None

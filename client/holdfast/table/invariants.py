@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from . import quotas
+from . import attempts, quotas
 from .deadlines import CLOSURE, SESSION, WAIT
 from .event_log import chain
 from .limits import INCARNATION_TOKENS_MAX
-from .outcomes import UNCLEAN
 from .records import Closure, Hold, Phase, Session
 from .state import State, Tally
 from .table import is_joinable
@@ -101,9 +100,12 @@ def _check_closures(state: State) -> None:
             _require(closure.deadline_ms > state.cluster_time_ms, "a closure has time left")
         done = closure.by == "done"
         _require(done == (closure.ended == "completed"), "what is done was completed")
-        _require(done or closure.ended in UNCLEAN, "what is closed otherwise ended uncleanly")
+        is_pinned = closure.by != "in_doubt" or key not in state.evictable
+        _require(is_pinned, "the checkpoint of a key in doubt is not evicted")
         if closure.by != "delay":
-            _require(key not in state.queues, "nobody waits for what time alone does not open")
+            waiters = list(state.queues[key].values()) if key in state.queues else []
+            all_recover = all(attempts.may_recover(closure, each.terms) for each in waiters)
+            _require(all_recover, "nobody waits for what time alone does not open")
     by_token: dict[int, list[Closure]] = {}
     for closure in state.closures.values():
         if closure.by == "done":
@@ -112,6 +114,8 @@ def _check_closures(state: State) -> None:
     _require(found == by_token, "every result is found by its token")
     for note in state.checkpoints.values():
         _require(note.token <= state.last_token, "a checkpoint was written by a holder")
+    evictable = [key for key in state.checkpoints if key in state.evictable]
+    _require(evictable == list(state.evictable), "evictable checkpoints are stored in order")
 
 
 def _check_waiters(state: State) -> None:
@@ -249,6 +253,10 @@ def _check_tally(state: State) -> None:
     for closure in state.closures.values():
         closed[closure.by] += 1
     _require(tally.closed == closed, "closures are counted by kind")
+    held = sum(hold.terms.attempt is not None for hold in state.holds.values())
+    _require(tally.attempts_held == held, "held attempts are counted")
+    doubts = sum(each.by != "done" and each.digest is not None for each in state.closures.values())
+    _require(tally.attempts_in_doubt == doubts, "attempts in doubt are counted")
     results = (closure.result or "" for closure in state.closures.values())
     _require(tally.done_bytes == sum(len(each.encode()) for each in results), "bytes of results")
     notes = sum(len(note.value.encode()) for note in state.checkpoints.values())
@@ -283,6 +291,7 @@ def _check_limits(state: State) -> None:
     _require(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
     _require(state.tally.closed["done"] <= limits.done_max, "done_max")
     _require(state.tally.done_bytes <= limits.done_bytes_max, "done_bytes_max")
+    _require(attempts.check_room(state, 0, 0) is None, "every attempt has room for its result")
     _require(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
     _require(state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max")
     _require(len(state.event_log.blocks) <= limits.trail_blocks_max, "trail_blocks_max")

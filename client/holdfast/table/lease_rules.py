@@ -54,6 +54,8 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out)
             or _taken(state, operation.successor)
             or no_token_left(state)
         )
+        if hold.terms.attempt is not None:
+            refusal = conflict("token", "this hold is an attempt, which cannot change its holder")
     if hold is None or refusal is not None:
         out.append((origin, refusal or not_held(None)))
         return

@@ -10,6 +10,7 @@ their snapshots; and a version that does not know a level never reads data of th
     3      0.1    a refusal names a hundred holders, or steps of a circle, at the most; a force-release can be confined to prefixes;
                   a lease can be set anew, and a hold be replaced (the Redis port)
     4      0.1    the log says who belongs to the cluster, and may change it (raft/membership.py)
+    5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); see docs/upgrading.md.
@@ -20,7 +21,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from .operations import ForceReleaseWithin, ReplaceHold, SetLease
+from .operations import (
+    Acquire,
+    CompleteKeys,
+    ForceReleaseWithin,
+    ReleaseWithOutcome,
+    ReplaceHold,
+    ResolveDone,
+    SetLease,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -30,7 +39,7 @@ if TYPE_CHECKING:
 LOWEST: Final = 1
 """Of a log with which this version can continue."""
 
-HIGHEST: Final = 4
+HIGHEST: Final = 5
 """That this version knows."""
 
 LEVEL_MAX: Final = 100
@@ -42,10 +51,16 @@ BOUNDED_REFUSALS: Final = 3
 MEMBERS_CHANGE: Final = 4
 """From this level on the log may hold entries that name the members, and snapshots say who they are."""
 
+ATTEMPTS: Final = 5
+"""From this level on there are attempts and failed holds, and a cancelled grant leaves its keys as it found them."""
+
 NEEDED: Final[Mapping[type[Operation], int]] = {
     ForceReleaseWithin: 3,
     SetLease: 3,
     ReplaceHold: 3,
+    ReleaseWithOutcome: ATTEMPTS,
+    CompleteKeys: ATTEMPTS,
+    ResolveDone: ATTEMPTS,
 }
 """The level below which an operation is refused, of each that is younger than level 1: an older version would not know it."""
 
@@ -83,4 +98,6 @@ KNOWN: Final = Levels()
 
 def needed(operation: Operation) -> int:
     """The level from which on an operation is known."""
+    if type(operation) is Acquire and operation.terms.attempt is not None:
+        return ATTEMPTS
     return NEEDED.get(type(operation), LOWEST)

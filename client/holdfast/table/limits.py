@@ -98,11 +98,11 @@ class Limits:
     ended_sessions_max: int = 200_000
     """Retained ids of ended sessions, so that a late request gets `session_expired` and the id is not used again."""
     done_max: int = 100_000
-    """Retained done records. At the limit `complete` is refused, and no result is dropped early."""
+    """Done records, and attempts of `once` that are running or in doubt. At the limit new ones are refused; none is dropped."""
     done_bytes_max: int = 64 * 1024 * 1024
-    """All results of done records together, in UTF-8."""
+    """All results of done records together, in UTF-8. A running attempt of `once` reserves 4,096 bytes."""
     checkpoints_max: int = 100_000
-    """Keys with a checkpoint."""
+    """Keys with a checkpoint. Those of failed holds are evicted to make room."""
     checkpoint_bytes_max: int = 64 * 1024 * 1024
     """All checkpoints together, in UTF-8."""
     trail_blocks_max: int = 256

@@ -31,6 +31,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
+from holdfast import wire
+
 from . import holder_rules, lease_rules, levels, operator_rules, ordinary, rules, snapshot, views
 from .closed_views import closed_view
 from .event_log import EventLog
@@ -42,6 +44,7 @@ from .operations import (
     Checkpoint,
     CloseSession,
     Complete,
+    CompleteKeys,
     Entry,
     ForceRelease,
     ForceReleaseWithin,
@@ -50,9 +53,11 @@ from .operations import (
     Operation,
     Origin,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     ReplaceHold,
     Resolve,
+    ResolveDone,
     SetLease,
     Withdraw,
 )
@@ -68,11 +73,14 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, Out], Steps | None]]] =
     CloseSession: rules.close_session,
     Acquire: rules.acquire,
     Release: rules.release,
+    ReleaseWithOutcome: rules.release,
     Complete: holder_rules.complete,
+    CompleteKeys: holder_rules.complete,
     Checkpoint: holder_rules.checkpoint,
     ForceRelease: operator_rules.force_release,
     ForceReleaseWithin: operator_rules.force_release,
     Resolve: operator_rules.resolve,
+    ResolveDone: operator_rules.resolve_done,
     SetLease: lease_rules.set_lease,
     ReplaceHold: lease_rules.replace_hold,
     Cancel: rules.cancel,
@@ -110,6 +118,10 @@ class Counts:
     deadlocks_total: int
     revision: int
     """Of the last record of the event log."""
+    attempts: int = 0
+    """Attempts that are held or in doubt. They count towards `done_max`."""
+    done_bytes: int = 0
+    """Bytes of stored results, and those reserved for held attempts."""
 
 
 class Machine:
@@ -328,6 +340,8 @@ class Machine:
             forced_total=totals.forced_holds,
             deadlocks_total=totals.deadlocks,
             revision=state.event_log.last_revision,
+            attempts=state.tally.attempts_held + state.tally.attempts_in_doubt,
+            done_bytes=state.tally.done_bytes + state.tally.attempts_held * wire.RESULT_BYTES_MAX,
         )
 
     # --- the whole state ----------------------------------------------------------------------------------------------

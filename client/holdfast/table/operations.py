@@ -25,10 +25,22 @@ Integer = Annotated[int, Meta(ge=-INTEGER_64_MAX, le=INTEGER_64_MAX)]
 
 Mode = Literal["exclusive", "shared"]
 OnUnclean = Literal["grant", "delay", "refuse"]
+ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 
 
 class _Travels(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """`gc=False`: it holds strings, integers and tuples of them, so it is never a part of a circle."""
+
+
+class Attempt(_Travels, frozen=True):
+    """Marks a hold as an attempt at the work of `key`, its first key. An attempt that ends without a result leaves `key` in doubt.
+
+    `digest` identifies the arguments of the work. `recover` lets the request take over a key that an attempt left in doubt.
+    """
+
+    key: str
+    digest: str
+    recover: bool = False
 
 
 class Terms(_Travels, frozen=True):
@@ -45,6 +57,7 @@ class Terms(_Travels, frozen=True):
     on_unclean: OnUnclean = "grant"
     delay_ms: Integer = 0
     require_clean: bool = False
+    attempt: Attempt | None = None
 
 
 PLAIN: Final = Terms()
@@ -95,6 +108,17 @@ class Release(_Travels, tag=5, frozen=True):
     token: Integer
 
 
+class ReleaseWithOutcome(Release, tag=17, frozen=True):
+    """Releases a hold and reports what became of its work.
+
+    `failed`: the work is unfinished, so the checkpoint stays. `unclean`: the same, and `on_unclean` and `require_clean` apply.
+    `no_effect`: a clean end, which also deletes an attempt and the doubt that it inherited. `unused`: the work never started, so
+    the keys stay as the hold found them.
+    """
+
+    outcome: ReleaseOutcome
+
+
 class Complete(_Travels, tag=10, frozen=True):
     """End the hold and store `result` as the response to requests for its keys within `retain_ms`."""
 
@@ -102,6 +126,12 @@ class Complete(_Travels, tag=10, frozen=True):
     token: Integer
     result: str
     retain_ms: Integer
+
+
+class CompleteKeys(Complete, tag=18, frozen=True):
+    """Completes only `keys`, and releases the other keys of the hold."""
+
+    keys: tuple[str, ...]
 
 
 class Checkpoint(_Travels, tag=11, frozen=True):
@@ -137,6 +167,13 @@ class Resolve(_Travels, tag=13, frozen=True):
     token: Integer
     reason: str
     operator: str
+
+
+class ResolveDone(Resolve, tag=19, frozen=True):
+    """Marks the work of the hold `token` as done, and stores `result` for `retain_ms`."""
+
+    result: str
+    retain_ms: Integer
 
 
 class SetLease(_Travels, tag=15, frozen=True):
@@ -193,11 +230,14 @@ Operation = (
     | CloseSession
     | Acquire
     | Release
+    | ReleaseWithOutcome
     | Complete
+    | CompleteKeys
     | Checkpoint
     | ForceRelease
     | ForceReleaseWithin
     | Resolve
+    | ResolveDone
     | SetLease
     | ReplaceHold
     | Cancel

@@ -1,4 +1,4 @@
-"""Operations of an operator: end a hold by force, and open a key that is closed.
+"""Operations of an operator: end a hold by force, and reopen a closed key or mark it as done.
 
 Rule: as in `rules.py`. The event log records who did it and why. Both name the hold by its token (force may omit it), so that
 neither a repeat nor an operator with an outdated view affects the next holder.
@@ -6,16 +6,20 @@ neither a repeat nor an operator with an outdated view affects the next holder.
 
 from __future__ import annotations
 
+from holdfast import wire
+
+from .attempts import check_room
+from .checkpoints import drop_checkpoint
 from .limits import FORCED_TOLD_MAX
-from .operations import ForceRelease, ForceReleaseWithin, Origin, Resolve
-from .outcomes import ForceReleased, Refused, Resolved
-from .records import Hold, Session
-from .refusals import forbidden, not_held
+from .operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
+from .outcomes import Ended, ForceReleased, Refused, Resolved
+from .records import Closure, Hold, Session
+from .refusals import forbidden, not_held, too_many
 from .rules import close_after, remove_session
 from .state import Out, State
 from .steps import Steps, begin
-from .table import end_hold, holds_on, no_token_left, open_key, promote
-from .validation import check_intervention
+from .table import closing, end_hold, holds_on, no_token_left, open_key, promote
+from .validation import check_complete, check_intervention
 
 
 def force_release(state: State, origin: Origin, operation: ForceRelease, out: Out) -> Steps | None:
@@ -98,14 +102,72 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps
     key, token = operation.key, operation.token
     closure = state.closures.get(key)
     is_closed = closure is not None and closure.token == token
-    was_unclean = state.history.resolve(key, token)
+    hold = state.standing.get(key)
+    # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
+    is_recovering = type(hold) is Hold and hold.doubt is not None and hold.doubt.key == key
+    was_unclean = not is_recovering and state.history.resolve(key, token)
     out.append((origin, Resolved(is_closed or was_unclean)))
     if closure is not None and is_closed:
         open_key(state, closure)
     if not is_closed and not was_unclean:
         return None
-    nothing = (None, None, None, None, None, None)
-    told = ("resolved", state.cluster_time_ms, state.wall_ms, token, (key,), *nothing)
-    ended = None if closure is None else closure.ended
-    state.event_log.append((*told, ended, operation.operator, operation.reason), 1)
+    _log_resolution(state, operation, None if closure is None else closure.ended, None)
     return promote(state, (key,), out)
+
+
+def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out) -> Steps | None:
+    """Store the result that an operator has found. On a key that is already done, correct the result."""
+    key, token, result = operation.key, operation.token, operation.result
+    closure = state.closures.get(key)
+    refusal = check_intervention(operation) or check_complete(operation)
+    ended = _resolvable_ending(state, key, token)
+    if refusal is None and ended is not None:
+        refusal = _check_room_for_result(state, closure, result)
+    out.append((origin, refusal or Resolved(ended is not None)))
+    is_repeat = closure is not None and closure.result == result
+    if refusal is not None or ended is None or is_repeat:
+        return None
+    if closure is not None:
+        open_key(state, closure)
+    state.history.resolve(key, token)
+    drop_checkpoint(state, key)
+    _log_resolution(state, operation, ended, wire.CONTEXT_DONE)
+    deadline_ms = state.cluster_time_ms + operation.retain_ms
+    digest = None if closure is None else closure.digest
+    done = Closure(key, "done", token, "completed", deadline_ms, result, digest)
+    return begin(_close_done(state, done, out))
+
+
+def _resolvable_ending(state: State, key: str, token: int) -> Ended | None:
+    """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
+    stands = state.standing.get(key)
+    if stands is not None:
+        return stands.ended if type(stands) is Closure and stands.token == token else None
+    if not state.history.is_unfinished(key):
+        return None
+    previous = state.history.previous[key]
+    return previous.ended if previous.token == token else None
+
+
+def _check_room_for_result(state: State, closure: Closure | None, result: str) -> Refused | None:
+    size, keys_max = len(result.encode()), state.limits.keys_held_max
+    if closure is not None:
+        has_record = closure.by == "done" or closure.digest is not None
+        return check_room(state, int(not has_record), size - len((closure.result or "").encode()))
+    if len(state.standing) + state.tally.keys_waited >= keys_max:
+        return too_many("keys_held_max", keys_max, "keys held or waited for")
+    return check_room(state, 1, size)
+
+
+def _close_done(state: State, done: Closure, out: Out) -> Steps:
+    changed: dict[str, None] = {}
+    yield from closing(state, done, changed, out)
+    yield from promote(state, changed, out) or ()
+
+
+def _log_resolution(
+    state: State, operation: Resolve, ended: Ended | None, context: str | None
+) -> None:
+    head = ("resolved", state.cluster_time_ms, state.wall_ms, operation.token, (operation.key,))
+    details = (None, context, None, None, None, None, ended, operation.operator, operation.reason)
+    state.event_log.append(head + details, 1)

@@ -20,12 +20,15 @@ ClosedBy = Literal["delay", "in_doubt", "done"]
 
 class Previous(Value, frozen=True, gc=False):
     """The last hold of a key before this one. `floor`: the token that its forced end took, for the resource to know.
-    `resolved`: it ended uncleanly, and an operator has looked into it."""
+    `resolved`: it ended uncleanly, and an operator has looked into it. `failed`: its holder released it with the work unfinished.
+    `unclean`: whether it counts as an unclean end; None if that follows from `ended`."""
 
     token: int
     ended: Ended
     floor: int | None = None
     resolved: bool = False
+    failed: bool = False
+    unclean: bool | None = None
 
 
 class Note(Value, frozen=True, gc=False):
@@ -147,7 +150,7 @@ class Granted(Value, frozen=True, gc=False):
     """`previous`: per key in the order of `keys`; None where no earlier hold is remembered. Everything up to
     `previous_horizon` (a token) may have been forgotten. `fence`: of an exclusive hold its token; of a shared one the token that
     opened the shared phase of the key (of several keys: one for each, in order); None with a limit. `checkpoints`: per key;
-    empty if no key has one."""
+    empty if no key has one. `recovering`: the token of the attempt whose doubt this one has taken over."""
 
     token: int
     fence: int | tuple[int, ...] | None
@@ -159,6 +162,7 @@ class Granted(Value, frozen=True, gc=False):
     previous_horizon: int
     checkpoints: tuple[Note | None, ...] = ()
     limit: int | None = None
+    recovering: int | None = None
 
 
 class Queued(Value, frozen=True, gc=False):

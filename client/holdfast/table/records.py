@@ -24,7 +24,8 @@ RequestId = int | str
 
 @final
 class Hold(Struct, eq=False, gc=False):
-    """A grant. `ended` stays None while it lasts; an ended hold is kept only by its request."""
+    """A grant. `ended` stays None while it lasts; an ended hold is kept only by its request. `doubt` is the closure that a
+    recovering attempt has taken over."""
 
     token: int
     session: str
@@ -34,6 +35,7 @@ class Hold(Struct, eq=False, gc=False):
     context: str | None
     granted_ms: int
     ended: Ended | None = None
+    doubt: Closure | None = None
 
 
 @final
@@ -47,7 +49,7 @@ class Phase(Struct, eq=False):
 
 @final
 class Closure(Struct, eq=False, gc=False):
-    """A free key that is not granted. `deadline_ms` None: until it is resolved."""
+    """A free key that is not granted. `deadline_ms` None: until it is resolved. `digest` is set if an attempt closed it."""
 
     key: str
     by: ClosedBy
@@ -55,6 +57,7 @@ class Closure(Struct, eq=False, gc=False):
     ended: Ended
     deadline_ms: int | None
     result: str | None = None
+    digest: str | None = None
     scheduled_ms: int = 0
 
 

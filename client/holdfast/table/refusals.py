@@ -38,17 +38,22 @@ def forbidden() -> Refused:
 
 def closed(view: ClosedView) -> Refused:
     """Nobody holds the key, and it is not granted. The three ways of being closed are three codes: what to do differs."""
+    ended = "failed" if view.ended == "released" else view.ended
     match view.by:
         case "delay":
-            detail = (
-                f"the key stays closed for a while: its last hold ended uncleanly ({view.ended})"
-            )
+            detail = f"the key stays closed for a while: its last hold ended uncleanly ({ended})"
             return Refused(Code.CLOSED, detail, closed=view)
         case "in_doubt":
-            detail = f"the last hold of the key ended uncleanly ({view.ended}); look into it, then resolve it"
+            detail = (
+                f"the last hold of the key ended uncleanly ({ended}); look into it, then resolve it"
+            )
             return Refused(Code.IN_DOUBT, detail, closed=view)
         case "done":
             return Refused(Code.ALREADY_DONE, "this work was completed", closed=view)
+
+
+def payload_mismatch() -> Refused:
+    return Refused(Code.PAYLOAD_MISMATCH, "the key was first used with different arguments")
 
 
 def deadlock(cycle: tuple[Blocked, ...]) -> Refused:

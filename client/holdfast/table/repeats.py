@@ -111,6 +111,7 @@ def repeat(
             request.previous_horizon,
             request.checkpoints,
             hold.terms.limit,
+            None if hold.doubt is None else hold.doubt.token,
         )
         out.append((origin, granted))
     elif request.refused is not None:

@@ -18,10 +18,10 @@ from holdfast.table.repeats import (
     settle,
 )
 
-from . import quotas
+from . import attempts, quotas
 from .blocking import find_circle
-from .closed_views import closed_view, unclean_view
-from .levels import BOUNDED_REFUSALS
+from .closed_views import closed_view
+from .levels import ATTEMPTS, BOUNDED_REFUSALS
 from .limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
 from .operations import (
     Acquire,
@@ -32,6 +32,8 @@ from .operations import (
     OpenSession,
     Origin,
     Release,
+    ReleaseOutcome,
+    ReleaseWithOutcome,
     RenewSession,
     Withdraw,
 )
@@ -64,6 +66,7 @@ from .refusals import (
 from .state import Out, State
 from .steps import Steps, begin
 from .table import (
+    check_grant,
     closing,
     dequeue,
     end_hold,
@@ -78,7 +81,6 @@ from .table import (
     promote,
     refuse_waiter,
     remaining_of,
-    unclean_key,
 )
 from .validation import check_acquire, check_cancel, check_new_session, check_open
 
@@ -154,12 +156,24 @@ def end_session(state: State, session: Session, ended: Ended, out: Out) -> Steps
 
 
 def close_after(
-    state: State, hold: Hold, ended: Ended, changed: dict[str, None], out: Out
+    state: State,
+    hold: Hold,
+    ended: Ended,
+    changed: dict[str, None],
+    out: Out,
+    outcome: ReleaseOutcome | None = None,
 ) -> Steps:
     """Do with the keys what the holder asked for after such an end. Adds the keys to promote to `changed`."""
     changed.update(dict.fromkeys(hold.keys))
     terms = hold.terms
-    if ended not in UNCLEAN or terms.on_unclean == "grant":
+    if (attempt := terms.attempt) is not None:
+        doubt = hold.doubt
+        if outcome != "unused":
+            doubt = Closure(attempt.key, "in_doubt", hold.token, ended, None, None, attempt.digest)
+        if doubt is not None and outcome != "no_effect":
+            yield from closing(state, doubt, changed, out)
+        return
+    if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
         return
     for key in hold.keys:
         if terms.on_unclean == "delay":
@@ -272,12 +286,12 @@ def _decide(
     owner = operation.owner
     if owner is None and session is not None:
         owner = session.owner
-    refusal = None
     may_have = is_open(state, keys, terms)
-    if not may_have:
+    if may_have:
+        # For a waiter, the same check runs when its turn comes.
+        refusal = check_grant(state, keys, terms)
+    else:
         refusal = _not_to_be_had(state, operation, session, owner)
-    elif terms.require_clean and (key := unclean_key(state, keys)) is not None:
-        refusal = closed(unclean_view(state, key))
     if refusal is None:
         refusal = _no_capacity(state, keys, owner, may_have)
     if refusal is not None:
@@ -305,12 +319,16 @@ def _not_to_be_had(
 ) -> Refused | None:
     """Why a request whose keys are not open is refused; None if it may wait."""
     keys, terms = operation.keys, operation.terms
+    if terms.attempt is not None and (refusal := attempts.check_running(state, terms.attempt)):
+        return refusal
     delay: Closure | None = None
     for key in keys:
         closure = state.closures.get(key)
-        if closure is not None and closure.by != "delay":
-            return closed(closed_view(state, closure))
-        delay = delay or closure
+        if closure is not None:
+            if refusal := attempts.check_closure(state, closure, terms):
+                return refusal
+            if closure.by == "delay":
+                delay = delay or closure
         is_in_use, limit = limit_in_use(state, key)
         if is_in_use and limit != terms.limit:
             return conflict(
@@ -358,7 +376,8 @@ def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps
     hold = state.holds.get(token)
     if hold is not None and hold.session == operation.session:
         out.append((origin, Released(token)))
-        return _release_hold(state, hold, out)
+        outcome = operation.outcome if type(operation) is ReleaseWithOutcome else None
+        return _release_hold(state, hold, out, outcome)
     session, ended = state.history.endings.get(token, (None, None))
     if _lets_go_of_forced(state, operation.session, token):
         out.append((origin, not_held("forced")))
@@ -381,12 +400,22 @@ def _lets_go_of_forced(state: State, session_id: str, token: int) -> bool:
     return True
 
 
-def _release_hold(state: State, hold: Hold, out: Out) -> Steps | None:
+def _release_hold(
+    state: State, hold: Hold, out: Out, outcome: ReleaseOutcome | None = None
+) -> Steps | None:
     session = state.sessions[hold.session]
-    end_hold(state, session, hold, "released")
+    end_hold(state, session, hold, "released", outcome=outcome)
     if session.implicit:
         remove_session(state, session, "released")
+    if outcome is not None or hold.terms.attempt is not None:
+        return begin(_close_and_promote(state, hold, out, outcome))
     return promote(state, hold.keys, out) if state.queues else None
+
+
+def _close_and_promote(state: State, hold: Hold, out: Out, outcome: ReleaseOutcome | None) -> Steps:
+    changed: dict[str, None] = {}
+    yield from close_after(state, hold, "released", changed, out, outcome)
+    yield from promote(state, changed, out) or ()
 
 
 def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps | None:
@@ -417,7 +446,9 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps |
         return promote(state, waiter.keys, out)
     elif request.hold is not None and request.hold.ended is None:
         out.append((origin, Cancelled(request.hold.token)))
-        return _release_hold(state, request.hold, out)
+        return _release_hold(
+            state, request.hold, out, "unused" if state.level >= ATTEMPTS else None
+        )
     else:
         out.append((origin, Cancelled(None)))
     return None

@@ -4,6 +4,7 @@ Rules:
 * Canonical: replicas in equal states write equal bytes, whether they replayed the log or loaded a snapshot. Heaps, indexes and
   queues are left out, because they can be rebuilt and may contain old items. Everything else is written in the order of its dict,
   which the log alone determines.
+* Fields added by a later level stand last and are omitted when unused, so a state of an earlier level keeps its bytes.
 * Reading goes in steps. Reading a state of 100,000 locks takes half a second, and the node must answer its leader meanwhile.
 * The caller has checked the checksum and the origin. Data that is not a snapshot of a known version raises `SnapshotUnreadable`,
   and nothing is half restored.
@@ -89,7 +90,7 @@ def encode_state(state: State) -> bytes:
             ],
             [[name, history.ended_sessions[name]] for name in history.ended_order],
             [_encode_closure(closure) for closure in state.closures.values()],
-            [[key, *_encode_note(note)] for key, note in state.checkpoints.items()],
+            [_encode_checkpoint(state, key) for key in state.checkpoints],
             event_log.blocks,
             event_log.open,
         ]
@@ -255,8 +256,12 @@ def _read_closure(state: State, *fields: Any) -> None:
     link_closure(state, Closure(*fields))
 
 
-def _read_checkpoint(state: State, key: str, *fields: Any) -> None:
-    note = state.checkpoints[key] = Note(*fields)
+def _read_checkpoint(
+    state: State, key: str, token: int, value: str, number: int, evictable: bool = False
+) -> None:
+    note = state.checkpoints[key] = Note(token, value, number)
+    if evictable:
+        state.evictable[key] = None
     state.tally.checkpoint_bytes += len(note.value.encode())
 
 
@@ -310,6 +315,7 @@ def _encode_hold(hold: Hold) -> list[Any]:
         _encode_terms(hold.terms),
         hold.context,
         hold.granted_ms,
+        *(() if hold.doubt is None else (_encode_closure(hold.doubt),)),
     ]
 
 
@@ -326,8 +332,12 @@ def _decode_hold(
     terms: Any,
     context: str | None,
     granted_ms: int,
+    doubt: list[Any] | None = None,
 ) -> Hold:
-    return Hold(token, session, tuple(keys), owner, decode_terms(terms), context, granted_ms)
+    hold = Hold(token, session, tuple(keys), owner, decode_terms(terms), context, granted_ms)
+    if doubt is not None:
+        hold.doubt = Closure(*doubt)
+    return hold
 
 
 def _encode_closure(closure: Closure) -> list[Any]:
@@ -338,6 +348,7 @@ def _encode_closure(closure: Closure) -> list[Any]:
         closure.ended,
         closure.deadline_ms,
         closure.result,
+        *(() if closure.digest is None else (closure.digest,)),
     ]
 
 
@@ -361,7 +372,15 @@ def _encode_waiter(waiter: Waiter) -> list[Any]:
 
 
 def _encode_previous(previous: Previous) -> list[Any]:
-    return [previous.token, previous.ended, previous.floor, previous.resolved]
+    fields = [previous.token, previous.ended, previous.floor, previous.resolved]
+    if previous.failed or previous.unclean is not None:
+        fields += (previous.failed, previous.unclean)
+    return fields
+
+
+def _encode_checkpoint(state: State, key: str) -> list[Any]:
+    fields = [key, *_encode_note(state.checkpoints[key])]
+    return [*fields, True] if key in state.evictable else fields
 
 
 def _encode_requests(session: Session) -> list[Any]:

@@ -5,6 +5,7 @@ Equal logs make equal states, so no set is ever iterated: replicas must agree on
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass, field
 
 from .deadlines import Deadlines
@@ -43,6 +44,8 @@ class Tally:
         default_factory=lambda: {"delay": 0, "in_doubt": 0, "done": 0}
     )
     done_bytes: int = 0
+    attempts_held: int = 0
+    attempts_in_doubt: int = 0
     checkpoint_bytes: int = 0
     quota_sessions: list[int] = field(default_factory=list)
     quota_holds: list[int] = field(default_factory=list)
@@ -64,6 +67,7 @@ class State:
         "done",
         "effort",
         "event_log",
+        "evictable",
         "history",
         "holds",
         "last_term",
@@ -98,6 +102,7 @@ class State:
             int, tuple[Closure, ...]
         ] = {}  # what is left of each completed hold, by its token
         self.checkpoints: dict[str, Note] = {}
+        self.evictable: OrderedDict[str, None] = OrderedDict()  # see `checkpoints.py`
         self.queues: dict[str, Queue] = {}
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}

@@ -16,11 +16,15 @@ from collections.abc import Collection, Iterable
 from heapq import heappop, heappush
 from typing import Any
 
-from . import quotas
-from .closed_views import closed_view, unclean_view
+from holdfast import wire
+
+from . import attempts, quotas
+from .checkpoints import keep_checkpoint
+from .closed_views import unclean_view
+from .endings import has_failed, record_ending
 from .limits import INCARNATION_TOKENS_MAX
-from .operations import Acquire, Origin, Terms
-from .outcomes import UNCLEAN, Ended, Granted, Holder, Note, Refused
+from .operations import Acquire, Origin, ReleaseOutcome, Terms
+from .outcomes import UNCLEAN, Ended, Granted, Holder, Note, Previous, Refused
 from .records import Closure, Hold, Phase, Session, Waiter, granted_request
 from .refusals import closed, too_many
 from .state import Out, State
@@ -40,7 +44,9 @@ def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
 
 
 def is_joinable(stands: Hold | Phase | Closure, terms: Terms) -> bool:
-    """Whether one more shared hold may join."""
+    """Return whether a key that is not free admits the request: as one more shared hold, or to recover an attempt."""
+    if type(stands) is Closure:
+        return attempts.may_recover(stands, terms)
     if type(stands) is not Phase or terms.mode != "shared" or stands.limit != terms.limit:
         return False
     return stands.limit is None or len(stands.holds) < stands.limit
@@ -119,6 +125,10 @@ def grant(
         state.deadlines.add_session(session)
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
+    recovering = None
+    if terms.attempt is not None and (doubt := state.closures.get(keys[0])) is not None:
+        open_key(state, doubt)
+        hold.doubt, recovering = doubt, doubt.token
     link_hold(state, session, hold)
     mode, limit = terms.mode, terms.limit
     record = ("granted", now_ms, state.wall_ms, token, keys, owner, context, mode, limit, waited_ms)
@@ -135,6 +145,7 @@ def grant(
         history.horizon,
         _notes_on(noted, keys) if noted else (),
         limit,
+        recovering,
     )
 
 
@@ -179,6 +190,8 @@ def link_hold(state: State, session: Session, hold: Hold) -> None:
             if type(phase) is not Phase:
                 phase = standing[key] = Phase(token, hold.terms.limit)
             phase.holds[token] = hold
+    if hold.terms.attempt is not None:
+        state.tally.attempts_held += 1
     if state.limits.quotas:
         quotas.count_hold(state, hold, 1)
 
@@ -189,12 +202,15 @@ def end_hold(
     hold: Hold,
     ended: Ended,
     floor: int | None = None,
-    said: tuple[str, ...] = (),
+    said: tuple[str | None, ...] = (),
+    *,
+    outcome: ReleaseOutcome | None = None,
+    completed: tuple[str, ...] = (),
 ) -> None:
     """Free the keys and store how the hold ended. The caller closes them if their holder asked for that, and promotes the
     waiters.
 
-    `said`: operator and reason of a forced end.
+    `said`: operator and reason of a forced end. `outcome`: as reported with a release. `completed`: the keys that are done.
     """
     token, keys, context, terms = hold.token, hold.keys, hold.context, hold.terms
     del state.holds[token]
@@ -216,15 +232,17 @@ def end_hold(
         del standing[key]
     if state.limits.quotas:
         quotas.count_hold(state, hold, -1)
+    if terms.attempt is not None:
+        state.tally.attempts_held -= 1
     hold.ended = ended
     if ended in UNCLEAN:
         _count_unclean(state, ended)
     else:
         state.totals.releases += 1
-        if state.checkpoints and terms.mode == "exclusive":
-            for key in keys:
-                drop_checkpoint(state, key)
-    state.history.hold_ended(token, session.id, keys, ended, floor)
+    failed = has_failed(hold, ended, outcome)
+    record_ending(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
+    if failed:
+        said = (None, wire.REASON_FAILED)
     now_ms = state.cluster_time_ms
     record: tuple[Any, ...] = (
         "ended",
@@ -248,12 +266,6 @@ def _count_unclean(state: State, ended: Ended) -> None:
         state.totals.expired_holds += 1
     else:
         state.totals.forced_holds += 1
-
-
-def drop_checkpoint(state: State, key: str) -> None:
-    note = state.checkpoints.pop(key, None)
-    if note is not None:
-        state.tally.checkpoint_bytes -= len(note.value.encode())
 
 
 # --- queues -----------------------------------------------------------------------------------------------------------
@@ -371,9 +383,9 @@ def _promoting(state: State, keys: Collection[str], out: Out) -> Steps:
         waiter = state.waiters.get(heappop(heads))
         if waiter is None or not _is_grantable(state, waiter) or no_token_left(state):
             continue  # without a token it times out; there is no better outcome for it
-        key = unclean_key(state, waiter.keys) if waiter.terms.require_clean else None
-        if key is not None:
-            refuse_waiter(state, waiter, closed(unclean_view(state, key)), out)
+        refusal = check_grant(state, waiter.keys, waiter.terms)
+        if refusal is not None:
+            refuse_waiter(state, waiter, refusal, out)
         else:
             grant_waiter(state, waiter, out)
             if waiter.terms.mode == "exclusive":
@@ -386,6 +398,15 @@ def _push_heads(state: State, keys: Iterable[str], heads: list[int]) -> None:
         queue = state.queues.get(key)
         if queue is not None:
             heappush(heads, next(iter(queue)))
+
+
+def check_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
+    """Return why the terms of a request forbid its grant although its keys are open, or None."""
+    if terms.attempt is not None:
+        return attempts.check_reservation(state, terms.attempt)
+    if terms.require_clean and (key := unclean_key(state, keys)) is not None:
+        return closed(unclean_view(state, key))
+    return None
 
 
 def unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
@@ -425,15 +446,22 @@ def grant_waiter(state: State, waiter: Waiter, out: Out) -> None:
 
 
 def closing(state: State, closure: Closure, changed: dict[str, None], out: Out) -> Steps:
-    """The key is not granted until the closure ends. If that does not happen by itself, waiters are refused now; the other keys
-    for which they waited are added to `changed`, for the caller to promote."""
+    """Close a key and refuse the waiters that cannot get it. Add their keys to `changed`, for the caller to promote."""
     link_closure(state, closure)
+    if closure.by == "in_doubt":
+        keep_checkpoint(state, closure.key, evictable=False)
     if closure.by != "delay":
-        refusal = closed(closed_view(state, closure))
-        for waiter in list(state.queues.get(closure.key, {}).values()):
+        yield from refuse_waiters_of(state, closure, changed, out)
+
+
+def refuse_waiters_of(state: State, closure: Closure, changed: dict[str, None], out: Out) -> Steps:
+    """Refuse the waiters of a closed key, except those that may recover it, and add their keys to `changed`."""
+    for waiter in list(state.queues.get(closure.key, {}).values()):
+        refusal = attempts.check_closure(state, closure, waiter.terms)
+        if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
             changed.update(dict.fromkeys(waiter.keys))
-            yield
+        yield
 
 
 def link_closure(state: State, closure: Closure) -> None:
@@ -444,6 +472,8 @@ def link_closure(state: State, closure: Closure) -> None:
     state.tally.done_bytes += _bytes_of(closure)
     if closure.by == "done":
         state.done[closure.token] = (*state.done.get(closure.token, ()), closure)
+    elif closure.digest is not None:
+        state.tally.attempts_in_doubt += 1
 
 
 def open_key(state: State, closure: Closure) -> None:
@@ -458,6 +488,8 @@ def open_key(state: State, closure: Closure) -> None:
             state.done[closure.token] = left
         else:
             del state.done[closure.token]
+    elif closure.digest is not None:
+        state.tally.attempts_in_doubt -= 1
 
 
 def _bytes_of(closure: Closure) -> int:

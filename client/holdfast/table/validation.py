@@ -23,6 +23,7 @@ from .operations import (
     ForceRelease,
     OpenSession,
     Resolve,
+    ResolveDone,
     Terms,
 )
 from .outcomes import Refused
@@ -66,7 +67,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
         return refusal
     if operation.settled is not None and not 0 <= operation.settled <= wire.INTEGER_MAX:
         return bad_request("settled", f"0 to {wire.INTEGER_MAX}, not {operation.settled}")
-    if operation.terms is not PLAIN and (refusal := _check_terms(operation.terms)):
+    if operation.terms is not PLAIN and (refusal := _check_terms(operation.terms, keys[0])):
         return refusal
     if (owner := operation.owner) is not None and (
         refusal := _check_text("owner", owner, wire.OWNER_BYTES_MAX)
@@ -78,7 +79,11 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     return _check_text("context", context, wire.CONTEXT_BYTES_MAX)
 
 
-def _check_terms(terms: Terms) -> Refused | None:
+def _check_terms(terms: Terms, first_key: str) -> Refused | None:
+    if (attempt := terms.attempt) is not None:
+        if attempt.key != first_key or not attempt.digest or terms != Terms(attempt=attempt):
+            return bad_request("attempt", "needs the first key, a digest, and no other terms")
+        return _check_text("attempt", attempt.digest, wire.DIGEST_BYTES_MAX)
     if terms.limit is not None:
         if terms.mode != "shared":
             return bad_request("limit", "goes with mode shared: a semaphore of so many permits")
@@ -96,7 +101,7 @@ def _check_terms(terms: Terms) -> Refused | None:
     return None
 
 
-def check_complete(operation: Complete) -> Refused | None:
+def check_complete(operation: Complete | ResolveDone) -> Refused | None:
     if not wire.RETAIN_MS_MIN <= operation.retain_ms <= wire.RETAIN_MS_MAX:
         bounds = f"{wire.RETAIN_MS_MIN} to {wire.RETAIN_MS_MAX} ms"
         return bad_request("retain_ms", f"{bounds}, not {operation.retain_ms}")

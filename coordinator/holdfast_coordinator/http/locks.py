@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from holdfast.protocol import bodies, queries, views
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem
-from holdfast.table.operations import ForceReleaseWithin
+from holdfast.table.operations import ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import (
     ForceReleased,
     Granted,
@@ -106,6 +106,8 @@ class LockCalls:
         identity, told = identity_of(request), audit_of(request)
         operation = requests.resolve(await body_of(request, bodies.decode_resolve))
         told.update(operator=operation.operator, reason=operation.reason, tokens=[operation.token])
+        if isinstance(operation, ResolveDone):
+            told.update(marked_done=True)
         authorize(identity, "POST /v1/locks/resolve", (operation.key,))
         operation = replace(operation, operator=operator_of(identity, operation.operator))
         resolved = await self._calls.submit(identity, operation, Resolved)

@@ -15,10 +15,10 @@ import msgspec
 
 from holdfast.protocol import operations as requests
 from holdfast.protocol import stream_wire as numbers
-from holdfast.protocol.bodies import refuse_invalid
+from holdfast.protocol.bodies import AttemptBody, refuse_invalid
 from holdfast.protocol.problems import Problem
 from holdfast.table.limits import KEY_CHARS_SURELY_SHORT
-from holdfast.table.operations import Acquire, Release
+from holdfast.table.operations import Acquire, Release, ReleaseOutcome
 from holdfast.table.outcomes import (
     Cancelled,
     Checkpointed,
@@ -77,6 +77,7 @@ class AcquireEntry(Entry, frozen=True, tag=numbers.ACQUIRE):
     on_unclean: Literal["grant", "delay", "refuse"] = "grant"
     delay_ms: int | None = None
     require_clean: bool = False
+    attempt: AttemptBody | None = None
 
     ttl_ms: ClassVar[None] = None
     """A session that belongs to one lock cannot be asked for again under a request id, so the stream has none."""
@@ -93,6 +94,7 @@ class AcquireEntry(Entry, frozen=True, tag=numbers.ACQUIRE):
 class ReleaseEntry(Entry, frozen=True, tag=numbers.RELEASE):
     session: str
     token: int
+    outcome: ReleaseOutcome | None = None
 
 
 class CancelEntry(Entry, frozen=True, tag=numbers.CANCEL):
@@ -105,6 +107,7 @@ class CompleteEntry(Entry, frozen=True, tag=numbers.COMPLETE):
     token: int
     result: str
     retain_ms: int
+    keys: list[str] | None = None
 
 
 class CheckpointEntry(Entry, frozen=True, tag=numbers.CHECKPOINT):
@@ -281,9 +284,9 @@ def ordinary(
         operation: Operation | None = None
         if type(entry) is ReleaseEntry:
             known = sessions.get(entry.session)
-            if known is not None and 0 < entry.token <= INTEGER_MAX:
+            if known is not None and 0 < entry.token <= INTEGER_MAX and entry.outcome is None:
                 operation = Release(known[0], entry.token)
-        elif type(entry) is AcquireEntry:
+        elif type(entry) is AcquireEntry and entry.attempt is None:
             known = sessions.get(entry.session)
             key, request_id = entry.names, entry.request_id
             settled, context = entry.settled, entry.context
@@ -410,6 +413,8 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
             for each in outcome.previous:
                 if each is None:
                     before.append(None)
+                elif each.failed:
+                    before.append((each.token, each.ended, each.floor, each.resolved, True))
                 elif each.floor is None and not each.resolved:
                     before.append((each.token, each.ended))
                 else:
@@ -423,12 +428,14 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
                 outcome.previous_horizon,
                 before,
             )
-            if outcome.checkpoints:
+            if outcome.checkpoints or outcome.recovering:
                 notes = [
                     None if each is None else (each.token, each.value)
-                    for each in outcome.checkpoints
+                    for each in outcome.checkpoints or (None,) * len(before)
                 ]
                 entry = (*entry, notes)
+                if outcome.recovering:
+                    entry = (*entry, outcome.recovering)
         elif kind is Renewed:
             entry = (numbers.RENEW, number, outcome.remaining_ms, outcome.forced)
         elif kind is SessionOpened:

@@ -469,13 +469,24 @@ class Node:
         if not self._members.has_own:
             return removed(self.name)
         if needed(operation) > self._table.level:
-            return Refused("conflict", "not before every node of the cluster runs this version")
+            return self._refuse_below_level(operation)
         books, admission = self._submissions, self._admission
         waiting = len(books.waiting)
         if admission.admits(operation, in_flight=books.in_flight, waiting=waiting, tenant=tenant):
             return None
         wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
         return overloaded(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
+
+    def _refuse_below_level(self, operation: Operation) -> Refused:
+        """Refuse an operation that needs a higher format level. The refusal is retryable if the level may be about to rise."""
+        level = needed(operation)
+        detail = f"not before every node of the cluster runs this version (format level {level}); see `holdfast doctor`"
+        common = self._levels.common(self.engine.connected_peers)
+        # A new cluster rises when its last node connects. Only an acquire waits for that: a release must free its lock now.
+        awaits_peer = common == 0 and isinstance(operation, Acquire)
+        may_rise = not self.is_ready or common >= level or awaits_peer
+        is_retryable = may_rise and self._levels.own.highest >= level
+        return Refused("no_leader" if is_retryable else "conflict", detail)
 
     def _last_applied(self, node: str, boot: int) -> int:
         """Of this boot of `node`: its last operation; 0 in the middle of an entry, and it will be asked again."""

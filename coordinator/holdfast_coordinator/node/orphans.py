@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.operations import Acquire, Release, Withdraw
+from holdfast.table.levels import ATTEMPTS
+from holdfast.table.operations import Acquire, Release, ReleaseWithOutcome, Withdraw
 
 if TYPE_CHECKING:
     import asyncio
@@ -53,7 +54,7 @@ class Orphans:
         if orphan is None:
             return
         if orphan.grant is not None:
-            self._forwarding.propose(Release(orphan.grant.session, orphan.grant.token))
+            self._release_unused(orphan.grant.session, orphan.grant.token)
         else:
             sequence = orphan.submission.sequence
             self._forwarding.propose(Withdraw(self._name, self._engine.boot, sequence))
@@ -65,7 +66,13 @@ class Orphans:
             return
         token = self._table.machine.implicit_hold(operation.session, operation.keys)
         if token is not None:
-            self._forwarding.propose(Release(operation.session, token))
+            self._release_unused(operation.session, token)
+
+    def _release_unused(self, session: str, token: int) -> None:
+        if self._table.level >= ATTEMPTS:
+            self._forwarding.propose(ReleaseWithOutcome(session, token, "unused"))
+        else:
+            self._forwarding.propose(Release(session, token))
 
     def withdraw_for_disconnected(self, members: Collection[str], now_ns: int) -> None:
         """The leader's part: withdraw those who wait at a disconnected node without an idempotency key. If that node is alive, it

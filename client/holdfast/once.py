@@ -1,0 +1,305 @@
+"""`once`: run a function at most once for each key, and give its result to every duplicate call.
+
+Invariant: the body runs only under an attempt that the store has made durable. The store leaves the key in doubt however the
+attempt ends, unless this module reports a result or that there was no effect. So no failure here can cause a second run.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import inspect
+from dataclasses import fields
+from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
+
+from holdfast.async_grant import check_retain, store_result
+from holdfast.decorator import Keys, function_name, running_grant, runs_later
+from holdfast.errors import (
+    AlreadyDone,
+    BadRequest,
+    ResultNotReadable,
+    ResultNotStorable,
+    Unsuitable,
+)
+from holdfast.lock import Lock
+from holdfast.options import AttemptOptions, lock_options
+from holdfast.serialization.annotations import local_classes, return_type
+from holdfast.serialization.digest import PayloadDigest
+from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.stores.capabilities import Calls
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from holdfast.blocking.client import Client
+    from holdfast.client import AsyncClient
+    from holdfast.grant import Grant
+    from holdfast.options import LockOptions
+    from holdfast.settings import Settings
+
+DAY: Final = 86_400
+"""One day in seconds, for `retain`."""
+
+RETAIN_SECONDS: Final = 30 * DAY
+"""The default is the maximum, because a duplicate that arrives later runs the body again."""
+
+WAIT_SECONDS: Final = 30.0
+"""Long enough for a provider call, or for the lease of a crashed worker to expire."""
+
+
+class NotDone(enum.Enum):
+    """The type of `NOT_DONE`, for the return annotation of a `recover` function."""
+
+    NOT_DONE = enum.auto()
+
+
+NOT_DONE: Final = NotDone.NOT_DONE
+"""Returned by `recover` if the earlier attempt had no effect, so that the body runs again."""
+
+
+class OnceKeywords(TypedDict, total=False):
+    """The options of `once`. See `AsyncClient.once`."""
+
+    retain: float
+    lock: str | Sequence[str] | None
+    recover: Callable[..., object] | None
+    no_effect: type[BaseException] | Sequence[type[BaseException]]
+    payload: str | Sequence[str] | None
+    wait: float | None
+    ttl: float | None
+    max_hold: float | None
+    progress_within: float | None
+    context: str | None
+    on_at_risk: Callable[[Grant, float], object] | None
+    on_lost: Callable[[Grant], object] | None
+
+
+def check_usage(settings: Settings, key: object) -> None:
+    """Raise `Unsuitable` if the client's store cannot keep attempts, and `TypeError` if `key` is not one template."""
+    if not isinstance(key, str):
+        raise TypeError(
+            'once takes one key template, as in @hf.once("payments/{payment}"); pass further keys as lock='
+        )
+    store = settings.store
+    if store is not None and store.capabilities.calls is Calls.LOCKS:
+        raise Unsuitable(
+            f"once is not supported by the {store.capabilities.store} store, which cannot keep attempts and results; "
+            "use a cluster, PostgreSQL or SQLite"
+        )
+
+
+class OnceFunction:
+    """A function with the checked options of `once`, independent of a client."""
+
+    def __init__(
+        self, function: Callable[..., Any], key: str, **keywords: Unpack[OnceKeywords]
+    ) -> None:
+        """Check the function and its options. Raise `TypeError` or `ValueError` if they are unusable."""
+        if unknown := keywords.keys() - OnceKeywords.__annotations__.keys():
+            raise TypeError(
+                f"once has no option {min(unknown)!r}; its options are {', '.join(OnceKeywords.__annotations__)}"
+            )
+        options: Any = {"wait": WAIT_SECONDS, **keywords}
+        further = options.pop("lock", None) or ()
+        self._function = function
+        self._name = function_name(function)
+        self._keys = Keys(function, [key, *([further] if isinstance(further, str) else further)])
+        self._digest = PayloadDigest(function, options.pop("payload", None))
+        self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
+        self._no_effect = _exception_classes(options.pop("no_effect", ()))
+        self._recover: Callable[..., Any] | None = options.pop("recover", None)
+        self._lock_keywords = options
+        self._async_options = self._options_for(lock_options(options))
+        self._scope = local_classes(function)
+        if runs_later(function) and not inspect.iscoroutinefunction(function):
+            raise TypeError(
+                f"{self._name} is a generator, so its body would run outside the lock; return a list instead"
+            )
+        if self._recover is not None:
+            _check_recover(function, self._recover)
+
+    def call(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Make one call of a blocking function."""
+        keys, digest, codec = self._prepare(args, kwargs)
+        grant = None
+        try:
+            with client._lock_with(keys, self._blocking_options(digest)) as grant:
+                before = running_grant.set(grant)
+                try:
+                    result = NOT_DONE
+                    if grant._recovering is not None:
+                        result = self._checked_recovery(grant, self._call_recover(args, kwargs))
+                    if result is NOT_DONE:
+                        try:
+                            result = self._function(*args, **kwargs)
+                        except self._no_effect:
+                            grant._outcome = "no_effect"
+                            raise
+                finally:
+                    running_grant.reset(before)
+                text = self._encode(codec, grant, result)
+                grant._runner.run(store_result(grant, text, self._retain_ms))
+                return result
+        except (AlreadyDone, BadRequest) as refusal:
+            if grant is not None:  # raised by the body
+                raise
+            return self._stored_result(codec, keys[0], refusal)
+
+    async def call_async(
+        self, client: AsyncClient, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Make one call of a coroutine function."""
+        keys, digest, codec = self._prepare(args, kwargs)
+        lock: Lock[Grant] = Lock(client, keys, self._async_options(digest))
+        grant = None
+        try:
+            async with lock as grant:
+                before = running_grant.set(grant)
+                try:
+                    result = NOT_DONE
+                    if grant._recovering is not None:
+                        found = self._call_recover(args, kwargs)
+                        found = await found if inspect.isawaitable(found) else found
+                        result = self._checked_recovery(grant, found)
+                    if result is NOT_DONE:
+                        try:
+                            result = await self._function(*args, **kwargs)
+                        except self._no_effect:
+                            grant._outcome = "no_effect"
+                            raise
+                finally:
+                    running_grant.reset(before)
+                await store_result(grant, self._encode(codec, grant, result), self._retain_ms)
+                return result
+        except (AlreadyDone, BadRequest) as refusal:
+            if grant is not None:  # raised by the body
+                raise
+            return self._stored_result(codec, keys[0], refusal)
+
+    def _prepare(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[str, ...], str, ResultCodec]:
+        """Do everything that can fail because of the arguments or annotations, before the attempt begins."""
+        arguments = self._keys.bind(args, kwargs)
+        keys = tuple(dict.fromkeys(self._keys.render(arguments)))
+        return keys, self._digest(arguments), self._codec
+
+    @functools.cached_property
+    def _codec(self) -> ResultCodec:
+        """Build the codec at the first call, because the annotation may name a class that is defined after the function."""
+        try:
+            return ResultCodec(return_type(self._function, self._scope), self._scope)
+        except NameError as error:
+            raise TypeError(
+                f"the return annotation of {self._name} cannot be resolved: {error}; import the name at run time"
+            ) from error
+        except TypeError as error:
+            raise TypeError(
+                f"the return annotation of {self._name} is not supported: {error}; return plain data or a dataclass"
+            ) from error
+
+    @functools.cached_property
+    def _blocking_options(self) -> Callable[[str], AttemptOptions]:
+        from holdfast.blocking.callbacks import OnAThread  # that package imports this module
+
+        return self._options_for(lock_options(self._lock_keywords, run=OnAThread))
+
+    def _options_for(self, options: LockOptions) -> Callable[[str], AttemptOptions]:
+        """Return a function that adds the digest of a call to `options`."""
+        values = [getattr(options, each.name) for each in fields(options)]
+        values.append(self._recover is not None)
+        return functools.partial(AttemptOptions, *values)
+
+    def _call_recover(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call `recover` with the arguments that the body would get, including its defaults."""
+        if self._recover is None:
+            raise RuntimeError(
+                f"the store granted a key in doubt to {self._name}, which has no recover"
+            )
+        bound = inspect.signature(self._function).bind(*args, **kwargs)
+        bound.apply_defaults()
+        args, kwargs = _recover_arguments(self._recover, bound)
+        return self._recover(*args, **kwargs)
+
+    def _checked_recovery(self, grant: Grant, found: Any) -> Any:
+        # A slow `recover` may have outlived the lease, and another worker may have run the body since.
+        grant._raise_if_lost()
+        if found is None and not self._codec.accepts_none:
+            raise TypeError(
+                f"recover returned None, which {self._name} cannot return, so {grant.key!r} stays in doubt; "
+                "return holdfast.NOT_DONE if the work did not happen"
+            )
+        return found
+
+    def _encode(self, codec: ResultCodec, grant: Grant, result: object) -> str:
+        grant._raise_if_lost()
+        try:
+            return codec.encode(result)
+        except CONVERSION_ERRORS as error:
+            raise ResultNotStorable(
+                f"the result of {self._name} cannot be stored, so {grant.key!r} is in doubt: {error}; "
+                "return a small value of plain data or of an annotated dataclass"
+            ) from error
+
+    def _stored_result(
+        self, codec: ResultCodec, key: str, refusal: AlreadyDone | BadRequest
+    ) -> Any:
+        """Return the result that a refused acquire carries for `key`, or raise the refusal."""
+        if isinstance(refusal, BadRequest) and refusal.field in ("attempt", "body"):
+            raise Unsuitable(
+                "once needs format level 5, and a node runs an older version; upgrade all nodes"
+            ) from refusal
+        if not isinstance(refusal, AlreadyDone) or refusal.closed.key != key:
+            raise refusal
+        try:
+            return codec.decode(refusal.result)
+        except CONVERSION_ERRORS as error:
+            raise ResultNotReadable(
+                f"{key!r} is done, but its result does not fit the return annotation of {self._name}: {error}; "
+                f"correct it with `holdfast resolve --token {refusal.closed.token} --result`",
+                closed=refusal.closed,
+            ) from error
+
+
+def _exception_classes(given: Any) -> tuple[type[BaseException], ...]:
+    classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, Exception)):
+            raise TypeError(f"no_effect takes subclasses of Exception, not {each!r}")
+    return classes
+
+
+def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) -> None:
+    """Reject an unusable `recover` at decoration, instead of after the first crash."""
+    name = function_name(function)
+    if not callable(recover):
+        raise TypeError(f"recover must be a function, not {recover!r}")
+    if runs_later(recover) and not inspect.iscoroutinefunction(function):
+        raise TypeError(f"{name} is a blocking function, so its recover must be one too")
+    signature = inspect.signature(function)
+    bound = signature.bind_partial()
+    bound.apply_defaults()
+    bound.arguments = {each: bound.arguments.get(each) for each in signature.parameters}
+    args, kwargs = _recover_arguments(recover, bound)
+    try:
+        inspect.signature(recover).bind(*args, **kwargs)
+    except TypeError as error:
+        raise TypeError(
+            f"recover must accept the arguments of {name}{signature}: {error}"
+        ) from None
+
+
+def _recover_arguments(
+    recover: Callable[..., Any], bound: inspect.BoundArguments
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Pass arguments by name where `recover` allows it, so that the order of its parameters cannot swap two of them."""
+    signature = inspect.signature(recover)
+    parameters = (*bound.signature.parameters.values(), *signature.parameters.values())
+    if any(each.kind is each.VAR_POSITIONAL for each in parameters):
+        return bound.args, bound.kwargs
+    named = dict(zip(bound.signature.parameters, bound.args, strict=False)) | bound.kwargs
+    try:
+        signature.bind(**named)
+    except TypeError:  # its parameters have other names
+        return bound.args, bound.kwargs
+    return (), named

@@ -1,0 +1,1 @@
+"""Serialization for `once`: digests of arguments, and results as JSON text. Neither uses pickle."""

@@ -1,0 +1,128 @@
+"""The digest of a call's arguments, by which `once` tells a duplicate from a different request under the same key.
+
+Invariant: digests are stored for weeks, so the encoding below never changes. It depends on values only: not on the process, the
+order of a dict or set, or the name of a class. `tests/client/test_serialization.py` pins it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import operator
+from collections.abc import Callable, Mapping, Sequence, Set
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Context, Decimal
+from enum import Enum
+from pathlib import PurePath
+from typing import Any, Final
+from uuid import UUID
+
+from holdfast.serialization.records import fields_of
+
+DIGEST_CHARACTERS: Final = 32
+"""128 bits of SHA-256."""
+
+
+class PayloadDigest:
+    """Computes the digest of the chosen arguments of one function.
+
+    An argument that equals its default is left out, so that a new optional parameter does not change stored digests.
+    """
+
+    def __init__(
+        self, function: Callable[..., object], payload: str | Sequence[str] | None
+    ) -> None:
+        """Choose the arguments in `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name."""
+        parameters = inspect.signature(function).parameters
+        if payload is None:
+            payload = [
+                name for at, name in enumerate(parameters) if at or name not in ("self", "cls")
+            ]
+        self._paths: list[tuple[str, str, Callable[[Any], Any] | None, object, str | None]] = []
+        for path in sorted({payload} if isinstance(payload, str) else set(payload)):
+            name, _, attributes = path.partition(".")
+            if name not in parameters:
+                raise ValueError(
+                    f"payload names {name!r}, which is not an argument; choose from: {', '.join(parameters)}"
+                )
+            parameter = parameters[name]
+            getter = operator.attrgetter(attributes) if attributes else None
+            omitted = None if attributes else _encode_default(parameter)
+            self._paths.append((path, name, getter, parameter.default, omitted))
+
+    def __call__(self, arguments: Mapping[str, Any]) -> str:
+        """Return the digest of bound arguments. Raise `TypeError` for a value that has no stable encoding."""
+        text = ""
+        for path, name, getter, default, omitted in self._paths:
+            value = arguments[name]
+            if value is default:
+                continue
+            try:
+                encoded = _encode(value if getter is None else getter(value))
+            except (TypeError, RecursionError) as error:
+                raise TypeError(
+                    f"argument {path!r} cannot be compared between calls: {error}; "
+                    "list the arguments that identify the request in payload=(...)"
+                ) from None
+            if encoded != omitted:
+                text += f"{path}={encoded}"
+        return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
+
+
+def _encode_default(parameter: inspect.Parameter) -> str | None:
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        return _encode(())
+    if parameter.kind is parameter.VAR_KEYWORD:
+        return _encode({})
+    try:
+        return _encode(parameter.default)
+    except TypeError:  # no default, or one that can only be recognised by identity
+        return None
+
+
+def _encode(value: Any) -> str:
+    """Return a self-delimiting text for `value`. Lists equal tuples and UUIDs their text, as they do after a trip through JSON."""
+    kind = type(value)
+    if kind is str:
+        return f"s{len(value)}:{value}"
+    if kind is int:
+        return f"i{value};"
+    for kinds, encode in _ENCODERS:
+        if isinstance(value, kinds):
+            return encode(value)
+    fields = fields_of(value)
+    if fields is None:
+        raise TypeError(f"{kind.__name__} has no stable encoding")
+    return _encode_mapping(fields)
+
+
+def _encode_mapping(value: Mapping[Any, Any]) -> str:
+    return (
+        "{" + "".join(sorted([_encode(key) + _encode(each) for key, each in value.items()])) + "}"
+    )
+
+
+def _encode_decimal(value: Decimal) -> str:
+    exact = Context(prec=len(value.as_tuple().digits) or 1, capitals=1)
+    return f"d{exact.to_sci_string(value.normalize(exact)) if value else 0};"
+
+
+def _encode_datetime(value: datetime) -> str:
+    return f"t{(value if value.utcoffset() is None else value.astimezone(UTC)).isoformat()};"
+
+
+_ENCODERS: Final[tuple[tuple[Any, Callable[[Any], str]], ...]] = (
+    (bool | None, lambda value: f"{value};"),
+    (Enum, lambda value: _encode(value.value)),
+    (Mapping, _encode_mapping),
+    (list | tuple, lambda value: "[" + "".join(map(_encode, value)) + "]"),
+    (str | UUID | PurePath, lambda value: f"s{len(str(value))}:{value}"),
+    (int, lambda value: f"i{int(value)};"),
+    (float, lambda value: f"f{(value + 0.0).hex()};"),
+    (Decimal, _encode_decimal),
+    (bytes | bytearray, lambda value: f"b{value.hex()};"),
+    (Set, lambda value: "<" + "".join(sorted(map(_encode, value))) + ">"),
+    (datetime, _encode_datetime),
+    (date | time, lambda value: f"t{value.isoformat()};"),
+    (timedelta, lambda value: f"p{value // timedelta(microseconds=1)};"),
+)

@@ -1,0 +1,42 @@
+"""Field access for record classes: dataclasses, named tuples, and classes of attrs, msgspec and pydantic."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import msgspec
+
+
+def field_names(kind: Any) -> tuple[str, ...] | None:
+    """Return the field names of a record class, or None for any other class."""
+    if dataclasses.is_dataclass(kind):
+        return tuple([each.name for each in dataclasses.fields(kind)])
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple([each.name for each in kind.__attrs_attrs__])
+    if issubclass(kind, msgspec.Struct):
+        return tuple(kind.__struct_fields__)
+    if issubclass(kind, tuple):
+        return getattr(kind, "_fields", None)
+    return tuple(kind.model_fields) if hasattr(kind, "model_construct") else None
+
+
+def fields_of(value: object) -> dict[str, Any] | None:
+    """Return the fields of a record by name, or None for any other value."""
+    names = field_names(type(value))
+    if names is None:
+        return None
+    extra: dict[str, Any] = getattr(value, "model_extra", None) or {}
+    return {name: getattr(value, name) for name in names} | extra
+
+
+def build_record(kind: Any, fields: dict[str, Any]) -> object:
+    """Rebuild a record from its fields, without running converters and `__post_init__` a second time."""
+    if hasattr(kind, "model_construct"):
+        return kind.model_construct(**fields)
+    if issubclass(kind, tuple | msgspec.Struct) or set(fields) != set(field_names(kind) or ()):
+        return kind(**fields)  # fills in the defaults of fields that were added since
+    record = object.__new__(kind)
+    for name, value in fields.items():
+        object.__setattr__(record, name, value)
+    return record

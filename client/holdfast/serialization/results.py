@@ -1,0 +1,114 @@
+"""Conversion of the results of `once` to JSON text and back.
+
+Invariant: `decode(encode(value))` equals `value` and has the same types throughout; otherwise `encode` raises. The text is plain
+JSON wherever the return annotation restores the value from it, so that operators and other languages can read and write it. Other
+values are stored in the tagged form.
+"""
+
+from __future__ import annotations
+
+import typing
+from types import UnionType
+from typing import Any, Final
+
+import msgspec
+
+from holdfast import wire
+from holdfast.serialization.annotations import classes_in
+from holdfast.serialization.tagged import LITERALS, from_tagged, to_tagged
+
+_TAG: Final = "$holdfast"
+_TAGGED_PREFIX: Final = f'{{"{_TAG}":'
+
+CONVERSION_ERRORS: Final = (
+    TypeError,
+    ValueError,
+    LookupError,
+    ArithmeticError,
+    AttributeError,
+    RecursionError,
+    msgspec.MsgspecError,
+)
+"""What `encode` and `decode` raise for a value or text that does not fit."""
+
+
+class ResultCodec:
+    """Encodes and decodes the results of one function."""
+
+    def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
+        """Prepare for a return annotation. Raise `TypeError` or `NameError` if values of that type cannot be restored."""
+        self._classes = classes_in(annotation, scope)
+        is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
+        options = typing.get_args(annotation) if is_union else (annotation,)
+        self._decoders = [decoder for each in options if (decoder := _decoder_for(each))]
+        self._accepts_text = any(each in (str, Any, object) for each in options)
+        self.accepts_none: Final[bool] = any(each in (type(None), Any, object) for each in options)
+
+    def encode(self, value: object) -> str:
+        """Return the text to store for `value`."""
+        text = self._encode_plain(value)
+        if text is None:
+            text = _encode({_TAG: to_tagged(value, self._classes)}).decode()
+            if not self._is_same(self.decode(text), value):
+                raise ValueError("it changes when it is stored and read back")
+        if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
+            raise ValueError(f"it takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
+        return text
+
+    def decode(self, text: str) -> Any:
+        """Return the value of a stored text. A function that returns text also accepts text that is not JSON."""
+        if text.startswith(_TAGGED_PREFIX):
+            return from_tagged(msgspec.json.decode(text)[_TAG], self._classes)
+        reasons = []
+        for decoder in self._decoders:
+            try:
+                return decoder.decode(text)
+            except msgspec.DecodeError as error:
+                reasons.append(str(error))
+        if self._accepts_text:
+            return text
+        raise ValueError("; ".join(reasons) or "the return type cannot be read from plain JSON")
+
+    def _encode_plain(self, value: object) -> str | None:
+        """Return `value` as plain JSON, or None if that would not restore it."""
+        try:
+            text = _encode(value).decode()
+            return text if self._is_same(self.decode(text), value) else None
+        except CONVERSION_ERRORS:
+            return None
+
+    def _is_same(self, copy: Any, value: Any) -> bool:
+        kind = type(value)
+        if kind is not type(copy):
+            return False
+        if kind in LITERALS:
+            return bool(copy == value)
+        if kind is dict:
+            types = [*map(type, value), *map(type, value.values())]
+            if LITERALS.issuperset(types):
+                return bool(copy == value) and types == [
+                    *map(type, copy),
+                    *map(type, copy.values()),
+                ]
+        return _encode(to_tagged(copy, self._classes)) == _encode(to_tagged(value, self._classes))
+
+
+def _decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None:
+    """Return a decoder of plain JSON, or None for a type that needs the tagged form."""
+    try:
+        return msgspec.json.Decoder(
+            Any if annotation is object else annotation, dec_hook=_load_model
+        )
+    except (TypeError, NameError):
+        return None
+
+
+def _load_model(kind: Any, data: Any) -> Any:
+    return kind.model_validate(data) if hasattr(kind, "model_validate") else data
+
+
+def _dump_model(value: Any) -> Any:
+    return value.model_dump(mode="json", by_alias=True)
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_dump_model).encode

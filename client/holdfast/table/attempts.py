@@ -1,0 +1,63 @@
+"""Admission rules for attempts, the holds behind `once`.
+
+Invariant: from its grant on, an attempt occupies one of the `done_max` records, until it is completed, resolved or reported to
+have had no effect. While held, it also reserves the bytes of the largest result. So its `complete` never hits a limit.
+"""
+
+from __future__ import annotations
+
+from holdfast import wire
+
+from .closed_views import closed_view
+from .operations import Attempt, Terms
+from .outcomes import Refused
+from .records import Closure, Hold
+from .refusals import closed, payload_mismatch, too_many
+from .state import State
+
+
+def may_recover(closure: Closure, terms: Terms) -> bool:
+    """Return whether a request may take over the key that an earlier attempt left in doubt."""
+    attempt = terms.attempt
+    return (
+        attempt is not None
+        and attempt.recover
+        and closure.by == "in_doubt"
+        and (closure.key, closure.digest) == (attempt.key, attempt.digest)
+    )
+
+
+def check_closure(state: State, closure: Closure, terms: Terms) -> Refused | None:
+    """Return the refusal of a request for a closed key, or None if the request may wait for the key."""
+    if closure.by == "delay" or may_recover(closure, terms):
+        return None
+    attempt = terms.attempt
+    if attempt and attempt.key == closure.key and closure.digest not in (None, attempt.digest):
+        return payload_mismatch()
+    return closed(closed_view(state, closure))
+
+
+def check_running(state: State, attempt: Attempt) -> Refused | None:
+    """Refuse an attempt whose key is held by an attempt with a different digest."""
+    hold = state.standing.get(attempt.key)
+    running = hold.terms.attempt if type(hold) is Hold else None
+    if running is not None and running.key == attempt.key and running.digest != attempt.digest:
+        return payload_mismatch()
+    return None
+
+
+def check_reservation(state: State, attempt: Attempt) -> Refused | None:
+    """Refuse a grantable attempt whose result might not fit. A key in doubt already has its record."""
+    return check_room(state, int(attempt.key not in state.closures), wire.RESULT_BYTES_MAX)
+
+
+def check_room(state: State, records: int, size: int) -> Refused | None:
+    """Refuse to add `records` done records and `size` bytes of results beyond the limits."""
+    limits, tally = state.limits, state.tally
+    attempts = tally.attempts_held + tally.attempts_in_doubt
+    if tally.closed["done"] + attempts + records > limits.done_max:
+        return too_many("done_max", limits.done_max, "keys remembered as done")
+    reserved = tally.attempts_held * wire.RESULT_BYTES_MAX
+    if tally.done_bytes + reserved + size > limits.done_bytes_max:
+        return too_many("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
+    return None

@@ -1,0 +1,59 @@
+"""Storage of checkpoints, and eviction of those that failed holds left behind.
+
+Invariant: `State.evictable` lists keys of `State.checkpoints` in the same order, oldest failure first. These checkpoints give way
+to new ones, so a program whose blocks often raise cannot exhaust the checkpoint limits.
+"""
+
+from __future__ import annotations
+
+from .outcomes import Note, Refused
+from .refusals import too_many
+from .state import State
+
+
+def store_checkpoint(state: State, keys: tuple[str, ...], note: Note) -> Refused | None:
+    """Store `note` for each key, evicting others as needed. A refusal changes nothing."""
+    limits, stored = state.limits, state.checkpoints
+    size = _size_of(note)
+    dropped = [key for key in keys if key in stored]
+    excess_count = len(stored) - len(dropped) + len(keys) - limits.checkpoints_max
+    excess_bytes = state.tally.checkpoint_bytes + len(keys) * size - limits.checkpoint_bytes_max
+    excess_bytes -= sum(_size_of(stored[key]) for key in dropped)
+    for key in state.evictable:
+        if excess_count <= 0 and excess_bytes <= 0:
+            break
+        state.effort += 1
+        if key not in keys:
+            dropped.append(key)
+            excess_count -= 1
+            excess_bytes -= _size_of(stored[key])
+    if excess_count > 0:
+        return too_many("checkpoints_max", limits.checkpoints_max, "keys with a checkpoint")
+    if excess_bytes > 0:
+        return too_many("checkpoint_bytes_max", limits.checkpoint_bytes_max, "bytes of checkpoints")
+    for key in dropped:
+        drop_checkpoint(state, key)
+    for key in keys:
+        stored[key] = note
+        state.tally.checkpoint_bytes += size
+    return None
+
+
+def drop_checkpoint(state: State, key: str) -> None:
+    """Delete the checkpoint of `key`, if it has one."""
+    note = state.checkpoints.pop(key, None)
+    if note is not None:
+        state.tally.checkpoint_bytes -= _size_of(note)
+        state.evictable.pop(key, None)
+
+
+def keep_checkpoint(state: State, key: str, *, evictable: bool) -> None:
+    """Keep the checkpoint of `key`, if it has one, for the next holder."""
+    state.evictable.pop(key, None)
+    if evictable and key in state.checkpoints:
+        state.checkpoints[key] = state.checkpoints.pop(key)
+        state.evictable[key] = None
+
+
+def _size_of(note: Note) -> int:
+    return len(note.value.encode())

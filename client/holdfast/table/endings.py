@@ -1,0 +1,59 @@
+"""What the end of a hold leaves for the next holder of each key: the `previous` record and the checkpoint.
+
+A failed hold is recorded as `released` with a flag, because clients of earlier versions know only four ways for a hold to end.
+"""
+
+from __future__ import annotations
+
+from .checkpoints import drop_checkpoint, keep_checkpoint
+from .operations import ReleaseOutcome
+from .outcomes import UNCLEAN, Ended, Previous
+from .records import Hold
+from .state import State
+
+
+def has_failed(hold: Hold, ended: Ended, outcome: ReleaseOutcome | None) -> bool:
+    """Return whether the holder gave up unfinished work. An attempt that is released without an outcome has failed."""
+    if outcome is None:
+        return ended == "released" and hold.terms.attempt is not None
+    return outcome in ("failed", "unclean")
+
+
+def record_ending(
+    state: State,
+    hold: Hold,
+    ending: Previous,
+    outcome: ReleaseOutcome | None,
+    completed: tuple[str, ...],
+) -> None:
+    """Update the history and the checkpoints. `completed` lists the keys that a completed hold closes."""
+    history, keys = state.history, hold.keys
+    is_unfinished = ending.failed or ending.ended in UNCLEAN
+    by_key: dict[str, Previous] | None = None
+    if outcome == "unused":
+        by_key = {key: ending for key in keys if not history.is_unfinished(key)}
+    elif is_unfinished:
+        by_key = {key: _unfinished(state, hold, key, ending, outcome) for key in keys}
+    elif completed and len(completed) < len(keys):
+        released = Previous(hold.token, "released")
+        by_key = {key: ending if key in completed else released for key in keys}
+    history.hold_ended(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
+    if state.checkpoints and hold.terms.mode == "exclusive" and outcome != "unused":
+        for key in keys:
+            if is_unfinished:
+                keep_checkpoint(state, key, evictable=ending.failed)
+            else:
+                drop_checkpoint(state, key)
+
+
+def _unfinished(
+    state: State, hold: Hold, key: str, ending: Previous, outcome: ReleaseOutcome | None
+) -> Previous:
+    """Return the record for one key of a hold that failed, expired or was forced."""
+    attempt, is_lost = hold.terms.attempt, ending.ended in UNCLEAN
+    is_unclean = (is_lost or outcome == "unclean") if attempt is None else key == attempt.key
+    # A holder that fails has not dealt with the crash before it.
+    is_unclean = is_unclean or state.history.is_unclean(key)
+    if is_unclean == is_lost:
+        return ending
+    return Previous(ending.token, ending.ended, ending.floor, False, ending.failed, is_unclean)
