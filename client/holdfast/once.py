@@ -10,7 +10,7 @@ import enum
 import functools
 import inspect
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast.async_grant import check_retain, store_result
 from holdfast.decorator import Keys, function_name, running_grant, runs_later
@@ -30,10 +30,11 @@ from holdfast.stores.capabilities import Calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from contextlib import AbstractContextManager
 
-    from holdfast.blocking.client import Client
-    from holdfast.client import AsyncClient
+    from holdfast.blocking.grant import BlockingGrant
     from holdfast.grant import Grant
+    from holdfast.lock import Acquirer
     from holdfast.options import LockOptions
     from holdfast.settings import Settings
 
@@ -72,6 +73,14 @@ class OnceKeywords(TypedDict, total=False):
     context: str | None
     on_at_risk: Callable[[Grant, float], object] | None
     on_lost: Callable[[Grant], object] | None
+
+
+class BlockingLocks(Protocol):
+    """The part of the blocking client that `once` uses."""
+
+    def _lock_with(
+        self, keys: tuple[str, ...], options: LockOptions
+    ) -> AbstractContextManager[BlockingGrant]: ...
 
 
 def check_usage(settings: Settings, key: object) -> None:
@@ -118,7 +127,7 @@ class OnceFunction:
         if self._recover is not None:
             _check_recover(function, self._recover)
 
-    def call(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def call(self, client: BlockingLocks, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Make one call of a blocking function."""
         keys, digest, codec = self._prepare(args, kwargs)
         grant = None
@@ -146,7 +155,7 @@ class OnceFunction:
             return self._stored_result(codec, keys[0], refusal)
 
     async def call_async(
-        self, client: AsyncClient, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, client: Acquirer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Make one call of a coroutine function."""
         keys, digest, codec = self._prepare(args, kwargs)

@@ -12,6 +12,11 @@ from .records import Hold
 from .state import State
 
 
+def work_keys(hold: Hold) -> tuple[str, ...]:
+    """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
+    return hold.keys if hold.terms.attempt is None else hold.keys[:1]
+
+
 def has_failed(hold: Hold, ended: Ended, outcome: ReleaseOutcome | None) -> bool:
     """Return whether the holder gave up unfinished work. An attempt that is released without an outcome has failed."""
     if outcome is None:
@@ -39,7 +44,7 @@ def record_ending(
         by_key = {key: ending if key in completed else released for key in keys}
     history.hold_ended(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
     if state.checkpoints and hold.terms.mode == "exclusive" and outcome != "unused":
-        for key in keys:
+        for key in work_keys(hold):
             if is_unfinished:
                 keep_checkpoint(state, key, evictable=ending.failed)
             else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from .attempts import check_room
 from .checkpoints import store_checkpoint
+from .endings import work_keys
 from .operations import Checkpoint, Complete, CompleteKeys, Origin
 from .outcomes import Checkpointed, Completed, Note, Refused
 from .records import Closure, Hold
@@ -28,7 +29,7 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
     if refusal is not None or hold is None:
         out.append((origin, refusal or not_held(None)))
         return None
-    attempt, keys = hold.terms.attempt, _work_keys(hold)
+    attempt, keys = hold.terms.attempt, work_keys(hold)
     refusal = _not_exclusive(hold)
     if refusal is None and type(operation) is CompleteKeys:
         if not operation.keys or not set(operation.keys).issubset(keys):
@@ -61,11 +62,6 @@ def _answer_waiters(state: State, hold: Hold, out: Out) -> Steps:
     yield from promote(state, changed, out) or ()
 
 
-def _work_keys(hold: Hold) -> tuple[str, ...]:
-    """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
-    return hold.keys if hold.terms.attempt is None else hold.keys[:1]
-
-
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) -> None:
     """The checkpoint replaces the previous one. Every later grant of the keys includes it, until one of their holds ends
     cleanly."""
@@ -78,7 +74,7 @@ def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) ->
         return
     if refusal is None and hold is not None:
         note = Note(hold.token, operation.value, operation.number or 0)
-        refusal = store_checkpoint(state, _work_keys(hold), note)
+        refusal = store_checkpoint(state, work_keys(hold), note)
     out.append((origin, refusal or Checkpointed(operation.token)))
 
 

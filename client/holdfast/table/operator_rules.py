@@ -9,7 +9,7 @@ from __future__ import annotations
 from holdfast import wire
 
 from .attempts import check_room
-from .checkpoints import drop_checkpoint
+from .checkpoints import drop_checkpoint, keep_checkpoint
 from .limits import FORCED_TOLD_MAX
 from .operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
 from .outcomes import Ended, ForceReleased, Refused, Resolved
@@ -109,6 +109,8 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps
     out.append((origin, Resolved(is_closed or was_unclean)))
     if closure is not None and is_closed:
         open_key(state, closure)
+        if (closure.by, closure.ended) == ("in_doubt", "released"):
+            keep_checkpoint(state, key, evictable=True)
     if not is_closed and not was_unclean:
         return None
     _log_resolution(state, operation, None if closure is None else closure.ended, None)
@@ -116,15 +118,18 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps
 
 
 def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out) -> Steps | None:
-    """Store the result that an operator has found. On a key that is already done, correct the result."""
+    """Store the result that an operator has found. On a key that is already done, correct the result.
+
+    The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
+    """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.closures.get(key)
     refusal = check_intervention(operation) or check_complete(operation)
     ended = _resolvable_ending(state, key, token)
-    if refusal is None and ended is not None:
-        refusal = _check_room_for_result(state, closure, result)
-    out.append((origin, refusal or Resolved(ended is not None)))
-    is_repeat = closure is not None and closure.result == result
+    is_repeat = closure is not None and closure.result == result and closure.token >= token
+    if refusal is None and ended is not None and not is_repeat:
+        refusal = _check_room_for_result(state, closure, result) or no_token_left(state)
+    out.append((origin, refusal or Resolved(is_repeat or ended is not None)))
     if refusal is not None or ended is None or is_repeat:
         return None
     if closure is not None:
@@ -134,7 +139,8 @@ def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out)
     _log_resolution(state, operation, ended, wire.CONTEXT_DONE)
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     digest = None if closure is None else closure.digest
-    done = Closure(key, "done", token, "completed", deadline_ms, result, digest)
+    state.last_token += 1
+    done = Closure(key, "done", state.last_token, "completed", deadline_ms, result, digest)
     return begin(_close_done(state, done, out))
 
 

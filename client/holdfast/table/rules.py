@@ -287,11 +287,11 @@ def _decide(
     if owner is None and session is not None:
         owner = session.owner
     may_have = is_open(state, keys, terms)
-    if may_have:
-        # For a waiter, the same check runs when its turn comes.
-        refusal = check_grant(state, keys, terms)
-    else:
-        refusal = _not_to_be_had(state, operation, session, owner)
+    refusal = (
+        check_grant(state, keys, terms)
+        if may_have
+        else _not_to_be_had(state, operation, session, owner)
+    )
     if refusal is None:
         refusal = _no_capacity(state, keys, owner, may_have)
     if refusal is not None:
