@@ -32,7 +32,7 @@ install: $(VENV)/.ready-to-run ## make .venv with the command, the server and th
 
 setup: $(VENV)/.ready-to-develop ## the same, with everything that tests and checks need
 
-demo: $(VENV)/.ready-to-run ## three nodes, a ledger and eight workers; kills the leader, freezes a worker (MESSAGES=file)
+demo: $(VENV)/.ready-to-run ## run payments through `once` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
 test: $(VENV)/.ready-to-develop ## every test (ARGS="-k name" for some of them)
