@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import itertools
 import logging
+import socket
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import django
 import pytest
@@ -14,6 +15,7 @@ from django.conf import settings
 
 import holdfast
 from holdfast.stores.memory import node_of
+from holdfast_coordinator.local_cluster import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +31,11 @@ def logging_as_before() -> Iterator[None]:
     root.handlers[:] = before[1]
 
 
-settings.configure(INSTALLED_APPS=[], DATABASES={}, USE_I18N=False)
+settings.configure(
+    INSTALLED_APPS=[],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    USE_I18N=False,
+)
 django.setup()
 
 WITHIN_SECONDS = 50.0
@@ -54,6 +60,30 @@ class Locks:
     def client(self) -> holdfast.Client:
         return holdfast.connect_sync(self.address)
 
+    def complete(self, key: str, result: str) -> None:
+        with self.client() as client, client.lock(key) as grant:
+            grant.complete(result, retain=3600)
+
+    def fail_uncleanly(self, key: str, on_unclean: Any = "refuse", **options: Any) -> int:
+        """Close `key` by an unclean hold, and return the token of that hold."""
+        with (
+            self.client() as client,
+            client.lock(key, on_unclean=on_unclean, unclean_on_error=True, **options) as grant,
+        ):
+            grant.mark_failed()
+        return grant.token
+
+    def is_held(self, key: str) -> bool:
+        with self.client() as client:
+            return bool(client.read_lock(key).holders)
+
+    def last_hold(self, key: str) -> tuple[bool, str | None]:
+        """Return whether the last hold failed, and the checkpoint that it left, as the next holder sees them."""
+        with self.client() as client, client.lock(key) as grant:
+            assert grant.previous is not None
+            checkpoint = grant.previous_checkpoint
+            return grant.previous.failed, None if checkpoint is None else checkpoint.value
+
 
 @pytest.fixture
 def locks() -> Locks:
@@ -63,6 +93,15 @@ def locks() -> Locks:
 @pytest.fixture(scope="module")
 def module_locks() -> Locks:
     return Locks(f"memory://contrib-{next(_NUMBERS)}")
+
+
+@pytest.fixture
+def unreachable() -> Iterator[str]:
+    """Return the address of a port that this test owns and that refuses connections."""
+    (port,) = free_ports(1)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", port))
+        yield f"http://127.0.0.1:{port}"
 
 
 class Signals:

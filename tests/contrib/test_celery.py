@@ -188,9 +188,11 @@ def test_a_lock_that_is_lost_fails_the_task(celery: Running) -> None:
         celery.send(celery.collect, "k", loses).get(RESULT_WITHIN_SECONDS)
 
 
-def test_a_coordinator_that_cannot_be_reached_sends_the_task_back(app: Celery) -> None:
+def test_a_coordinator_that_cannot_be_reached_sends_the_task_back(
+    app: Celery, unreachable: str
+) -> None:
     """Nobody is known to work on the message, so it is kept, also where a held key would be ignored."""
-    app.conf.update(holdfast_address="http://127.0.0.1:9", holdfast_options={"timeout": 0.1})
+    app.conf.update(holdfast_address=unreachable, holdfast_options={"timeout": 0.1})
 
     @app.task(shared=False, base=LockedTask, lock="k", lock_when_held="ignore")
     def collect() -> None:

@@ -6,9 +6,10 @@ import io
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
-from celery import _state
+from celery import Celery, _state
 from django.core.management import call_command
 from django.test import override_settings
 from fastapi.testclient import TestClient
@@ -25,6 +26,10 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "frameworks.md"
 
 
+class CardDeclined(Exception):
+    """The provider's refusal."""
+
+
 @pytest.fixture
 def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     """What each program of the page has defined, by the heading above it. Celery gives a task to every app that is made in the
@@ -33,21 +38,41 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     found: dict[str, dict[str, Any]] = {}
     for section in PAGE.read_text().split("\n## ")[1:]:
         for text in re.findall(r"^```python\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL):
-            namespace: dict[str, Any] = {"__name__": "page", "ADDRESS": locks.address}
+            namespace: dict[str, Any] = {
+                "__name__": "page",
+                "ADDRESS": locks.address,
+                "CardDeclined": CardDeclined,
+            }
             exec(compile(text, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
+            if isinstance(app := namespace.get("app"), Celery):
+                app.conf.broker_url = "memory://"
             found[section.partition(":")[0]] = namespace
     yield found
     _state._on_app_finalizers.intersection_update(before)
 
 
-def test_the_celery_task_of_the_page(programs: dict[str, dict[str, Any]], locks: Locks) -> None:
-    """It locks by its argument, and knows its fence."""
+def test_the_payment_task_of_the_page(programs: dict[str, dict[str, Any]]) -> None:
+    """A decline is not retried. A timeout is retried, and the retry finds the charge."""
     page = programs["Celery"]
-    assert page["collect"]("1234", payment="p-1") == 1
+    provider = page["provider"] = Mock()
+    provider.charge.side_effect = [CardDeclined, TimeoutError]
+    provider.find.return_value = {"id": "ch-1"}
+    with pytest.raises(CardDeclined):
+        page["collect"].apply(("p-1", "1234", 500)).get()
+    for _ in range(2):
+        assert page["collect"].apply(("p-1", "1234", 500)).get() == {"id": "ch-1"}
+    assert (provider.charge.call_count, provider.find.call_count) == (2, 1)
+    client_of(page["app"]).close()
+
+
+def test_the_locked_task_of_the_page(programs: dict[str, dict[str, Any]], locks: Locks) -> None:
+    """It locks by its argument, and knows its fence."""
+    page = programs["Celery locks"]
+    assert page["write_report"](tenant="a") == 1
     with locks.client() as client:
-        assert client.acquire_lock("customers/1234/collect")
+        assert client.acquire_lock("reports/a")
         with pytest.raises(holdfast.NotAcquired):
-            page["collect"]("1234", "p-2")
+            page["write_report"]("a")
     client_of(page["app"]).close()
 
 
@@ -75,6 +100,6 @@ def test_every_program_of_the_page_is_run_and_every_file_is_there(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     """A new snippet needs a test here; a file that moved is noticed."""
-    assert set(programs) == {"Celery", "FastAPI and Starlette", "Django"}
-    for link in re.findall(r"\]\(([^)]+)\)", PAGE.read_text()):
+    assert set(programs) == {"Celery", "Celery locks", "FastAPI and Starlette", "Django"}
+    for link in re.findall(r"\]\(([^)#]+)", PAGE.read_text()):
         assert (PAGE.parent / link).exists(), link

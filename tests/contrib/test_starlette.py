@@ -173,7 +173,7 @@ async def test_work_that_fails_gives_up_the_lead_for_a_while(
     assert repr(leadership) == "<Leadership not leading>"
 
 
-async def test_a_coordinator_that_cannot_be_reached_is_asked_again() -> None:
+async def test_a_coordinator_that_cannot_be_reached_is_asked_again(unreachable: str) -> None:
     """Nobody leads meanwhile, and nobody believes to."""
     paused = asyncio.Event()
 
@@ -186,7 +186,7 @@ async def test_a_coordinator_that_cannot_be_reached_is_asked_again() -> None:
         raise AssertionError("without the lock")
 
     leadership = Leadership()
-    async with holdfast.connect("http://127.0.0.1:9", timeout=0.1) as client:
+    async with holdfast.connect(unreachable, timeout=0.1) as client:
         leader = asyncio.create_task(lead(client, KEY, work, leadership, pause=pause))
         await paused.wait()
         assert not leadership.is_leading

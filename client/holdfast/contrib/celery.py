@@ -1,53 +1,58 @@
-"""A Celery task that runs once at a time for each of its keys (extra: `celery`).
+"""Base classes for Celery tasks (extra: `celery`).
+
+`LockedTask` runs one task at a time for each key. `OnceTask` runs a task once for each key, and stores its result:
 
     app.conf.holdfast_address = "http://n1:7601,http://n2:7601,http://n3:7601"
 
-    @app.task(base=LockedTask, bind=True, lock="customers/{customer}/collect")
-    def collect(self, customer: str, payment: str) -> None:
-        ledger.capture(..., fence=self.grant.fence)
+    @app.task(base=OnceTask, once="payments/{payment}/collect", once_recover=find_charge)
+    def collect(payment: str, amount: int) -> dict: ...
 
-The rule: the body never runs without the lock, and a held lock never loses a message. If the key is held, the task returns to the
-queue (`lock_when_held="retry"`). This does not count towards its own `max_retries`, and the task fails only after
-`lock_attempts_max`. With "ignore" the message is dropped. That is right if any later run does the same work. It is wrong for
-payments, because the holder may die after that.
+Rule: the body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
+task whose key is done or in doubt does not: waiting resolves no doubt, and would repeat the work when the done record expires.
 
-A body cannot be cancelled. If the lock is lost while it runs, the task fails with `LockLost` at its end; only the fence can
-refuse what it writes meanwhile. `lock_max_hold` limits how long a body that hangs keeps the lock, as Celery's `time_limit` limits
-the body.
-
-Each app has one client in each process; it also works in the forked workers of Celery.
+A body cannot be cancelled. If the lock is lost while it runs, only the fence can refuse its writes.
+Each app has one client in each process, including Celery's forked workers.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import threading
 import weakref
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
 
 from celery import Task
-from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry
+from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
 from holdfast.contrib import process_owner
-from holdfast.decorator import Keys, current_grant, locked_blocking
+from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
+from holdfast.contrib._intercept import intercept
+from holdfast.decorator import Keys, current_grant, running_grant, runs_later
+from holdfast.exits import is_failure
+from holdfast.once import RETAIN_SECONDS, OnceFunction, check_usage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-    from contextlib import AbstractContextManager
 
     from celery import Celery
 
     from holdfast.blocking import BlockingGrant
-    from holdfast.grant import Grant
 
     _Task = Task[..., Any]  # what celery-types makes of it
+    _Args = tuple[Any, ...]
+    _Kwargs = dict[str, Any]
 else:
     _Task = Task
 
-__all__ = ["LockedTask", "client_of"]
+__all__ = ["LockedTask", "OnceTask", "client_of"]
 
 log: Final = logging.getLogger("holdfast")
 
@@ -64,15 +69,23 @@ DOUBLINGS_MAX: Final = 6
 ATTEMPTS_HEADER: Final = "holdfast_attempts"
 """The header of the message with the number of its returns to the queue."""
 
-_COMES_AGAIN: Final = (
+_BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count")
+"""Prefixes of RabbitMQ's own headers. RabbitMQ 3 drops a delayed message with a copied `x-death` as a dead-letter cycle."""
+
+_TRANSIENT: Final = (
     holdfast.NotAcquired,
     holdfast.Unreachable,
     holdfast.UnknownOutcome,
     holdfast.SessionLost,
     holdfast.LimitReached,
+    holdfast.LockLost,
+    SoftTimeLimitExceeded,
 )
-"""Errors after which a retry may succeed. With the last four it is unknown whether another worker has the message, so it is not
-ignored."""
+"""Errors outside the body after which another delivery may succeed, except for the subclasses in `_FINAL`."""
+_FINAL: Final = (holdfast.AlreadyDone, holdfast.InDoubt)
+
+_calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast tasks", default=())
+"""The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
 
 _clients: weakref.WeakKeyDictionary[Celery, holdfast.Client] = weakref.WeakKeyDictionary()
 _connecting = threading.Lock()
@@ -96,8 +109,8 @@ def client_of(app: Celery) -> holdfast.Client:
         return client
 
 
-class LockedTask(_Task):
-    """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`."""
+class _GuardedTask(_Task):
+    """The lock options and the requeueing that `LockedTask` and `OnceTask` share."""
 
     lock: str | Sequence[str] | None = None
     """The template of the key, with arguments of the task in braces; or several, which are locked all or none."""
@@ -107,20 +120,30 @@ class LockedTask(_Task):
     """Seconds for which the lock is kept if the process is killed; None: the TTL of the client."""
     lock_max_hold: float | None = None
     """Seconds after which a body that hangs loses the lock; None: never."""
-    lock_when_held: Literal["retry", "ignore"] = "retry"
     lock_attempts_max: int = ATTEMPTS_MAX
 
     abstract = True
-    _locked: Callable[..., Any] | None = None
+    _around_call: Callable[..., Any]
+    _around_run: Callable[..., Any]
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        cls._install_hooks()
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Celery's call when the task is made: an unusable template is an error at the start of the worker. Raises `ValueError`,
-        and `ImproperlyConfigured` for a task that says no `lock`."""
+        """Reject a function whose body would run after the release."""
         super().on_bound(app)
-        if cls.lock is None:
-            raise ImproperlyConfigured(f"the task {cls.name} says no `lock`")
-        Keys(cls.run, cls.lock)
+        cls._install_hooks()  # `task_annotations` may have replaced the methods
+        if runs_later(cls.run):
+            raise TypeError(
+                f"the task {cls.name} is a coroutine or a generator, so its body would run outside the lock; use a plain function"
+            )
+
+    @classmethod
+    def _install_hooks(cls) -> None:
+        intercept(cls, "__call__", cls._around_call)
+        intercept(cls, "run", cls._around_run)
 
     @property
     def grant(self) -> BlockingGrant:
@@ -128,41 +151,32 @@ class LockedTask(_Task):
         return cast("BlockingGrant", current_grant())
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the body under its lock. Called directly, outside a worker, it raises where a worker would go back to the queue."""
-        if self._locked is None:
-            self._locked = locked_blocking(self.run, self.lock or (), self._lock_for, "raise")
+        """Call the next base class, or the body. Skip `Task.__call__`, which would hide the request of an eager task."""
+        following = super().__call__
+        is_last = getattr(following, "__func__", None) is Task.__call__
+        return self.run(*args, **kwargs) if is_last else following(*args, **kwargs)
+
+    @contextmanager
+    def _calling(self, state: object) -> Iterator[None]:
+        before = _calls.set((*_calls.get(), (self, state)))
         try:
-            return self._locked(*args, **kwargs)
-        except _NotGranted as refusal:
-            error = refusal.error
-        if not isinstance(error, _COMES_AGAIN):
-            raise error
-        if self.request.called_directly or self.request.is_eager:
-            raise error  # there is no queue to go back to
-        if isinstance(error, holdfast.NotAcquired) and self.lock_when_held == "ignore":
-            self._ignore(error)
-        self._go_back(error)
+            yield
+        finally:
+            _calls.reset(before)
 
-    def _lock_for(self, keys: list[str]) -> AbstractContextManager[Grant]:
-        return _acquired(
-            client_of(self.app).lock(
-                keys, wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
-            )
-        )
+    def _call_states(self) -> list[Any]:
+        """Return the states of this task's calls in this thread. A task that calls itself has several."""
+        return [state for task, state in _calls.get() if task is self]
 
-    def _ignore(self, error: holdfast.NotAcquired) -> NoReturn:
-        """Drop the message. A caller that waits for its result gets `TaskRevokedError`."""
-        log.info("task %s is ignored: its lock is held", self.request.id)
-        self.backend.mark_as_revoked(
-            self.request.id or "",
-            "its lock is held",
-            request=self.request,
-            store_result=not (self.ignore_result or self.request.ignore_result),
-        )
-        raise Ignore(str(error)) from error
+    def _is_direct_call(self) -> bool:
+        return self.request.called_directly or len(self._call_states()) > 1
 
-    def _go_back(self, error: holdfast.HoldfastError) -> NoReturn:
-        """To the queue, under the same id. Not through `Task.retry`, which would count it as one of the task's own retries."""
+    def _can_requeue(self, error: Exception) -> bool:
+        has_message = not (self._is_direct_call() or self.request.is_eager)
+        return has_message and isinstance(error, _TRANSIENT) and not isinstance(error, _FINAL)
+
+    def _go_back(self, error: Exception) -> NoReturn:
+        """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
         request = self.request
         attempts = int(request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
@@ -173,11 +187,16 @@ class LockedTask(_Task):
             maximum=RETRY_SECONDS_MAX,
             full_jitter=True,
         )
+        headers = {
+            name: value
+            for name, value in (request.headers or {}).items()
+            if not name.startswith(_BROKER_HEADERS)
+        }
         again = self.signature_from_request(
             request,
             countdown=seconds,
             retries=request.retries,
-            headers={**(request.headers or {}), ATTEMPTS_HEADER: attempts + 1},
+            headers={**headers, ATTEMPTS_HEADER: attempts + 1},
         )
         log.info("task %s goes back to the queue for %d s: %s", request.id, seconds, error)
         try:
@@ -190,19 +209,224 @@ class LockedTask(_Task):
         raise Retry(exc=error, when=seconds, sig=again) from error  # type: ignore[arg-type]  # int is a Real
 
 
-class _NotGranted(Exception):
-    """Wraps an error of the lock, so that it is not confused with an error of the body."""
+@dataclass
+class _LockedCall:
+    """The state of one call of a `LockedTask`."""
 
-    def __init__(self, error: holdfast.HoldfastError) -> None:
-        super().__init__(str(error))
-        self.error = error
+    locks: ExitStack = field(default_factory=ExitStack)
+    is_locked: bool = False
 
 
-@contextmanager
-def _acquired(lock: AbstractContextManager[Grant]) -> Iterator[Grant]:
-    with ExitStack() as stack:
+class LockedTask(_GuardedTask):
+    """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`.
+
+    Other base classes may come before or after it. The lock is acquired before the body, and is released after the `__call__` of
+    every base class has returned.
+    """
+
+    lock_when_held: Literal["retry", "ignore"] = "retry"
+    """Whether a task whose key is held is requeued or dropped. Drop it only if any later run does the same work."""
+
+    @classmethod
+    def on_bound(cls, app: Celery) -> None:
+        """Check the options when Celery binds the task to `app`.
+
+        Raises:
+            ImproperlyConfigured: The task has no `lock`, or has a `once` key.
+            TypeError: The task is a coroutine or a generator.
+            ValueError: A template is invalid.
+        """
+        super().on_bound(app)
+        if isinstance(getattr(cls, "once", None), str):
+            raise ImproperlyConfigured(f"the task {cls.name} has a `once` key; use base=OnceTask")
+        if cls.lock is None:
+            raise ImproperlyConfigured(f"the task {cls.name} says no `lock`")
+        Keys(cls.run, cls.lock)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the body under its lock. Outside a worker, raise where a worker would requeue the task."""
+        return self._run_locked(super().__call__, args, kwargs)
+
+    def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        state = _LockedCall()
+        with self._calling(state), state.locks:
+            return call(*args, **kwargs)
+
+    def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        """Acquire the lock if an override of `__call__` has called `run` without `super()`."""
+        states = self._call_states()
+        if not states and type(self).__call__ is LockedTask.__call__:
+            return run(*args, **kwargs)  # `task.run()`, as in a unit test
+        if not (states and states[-1].is_locked):
+            return self._run_locked(
+                lambda *_, **__: self._around_run(run, args, kwargs), args, kwargs
+            )
         try:
-            grant = stack.enter_context(lock)
-        except holdfast.HoldfastError as error:
-            raise _NotGranted(error) from error
-        yield grant
+            return run(*args, **kwargs)
+        except BaseException as error:
+            if is_failure(error):  # a base class may catch it before it reaches the lock
+                self.grant.mark_failed()
+            raise
+
+    @functools.cached_property
+    def _keys(self) -> Keys:
+        return Keys(self.run, self.lock or ())
+
+    def _run_locked(self, body: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        states = self._call_states()
+        if not states or states[-1].is_locked:  # reached without the hook, as from another thread
+            return self._around_call(self._run_locked, (body, args, kwargs), {})
+        state: _LockedCall = states[-1]
+        state.locks.close()  # a base class may run the body repeatedly
+        keys = self._keys(args, kwargs)
+        lock = client_of(self.app).lock(
+            keys, wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
+        )
+        try:
+            grant = state.locks.enter_context(lock)
+        except _TRANSIENT as error:
+            return self._handle_refusal(error, keys)
+        before = running_grant.set(grant)
+        state.is_locked = True
+        try:
+            return body(*args, **kwargs)
+        finally:
+            state.is_locked = False
+            running_grant.reset(before)
+
+    def _handle_refusal(self, error: Exception, keys: list[str]) -> str:
+        """Return the stored result of a done key; otherwise requeue, drop or fail the task."""
+        # Among several keys the done one may be shared, such as a customer's, and hold the result of other work.
+        if (
+            isinstance(error, holdfast.AlreadyDone)
+            and len(keys) == 1
+            and not self._is_direct_call()
+        ):
+            return error.result
+        if not self._can_requeue(error):
+            raise error
+        # After any other error, no other worker is known to do the work.
+        if type(error) is holdfast.NotAcquired and self.lock_when_held == "ignore":
+            self._ignore(error)
+        self._go_back(error)
+
+    def _ignore(self, error: holdfast.NotAcquired) -> NoReturn:
+        """Drop the message. A caller that waits for its result gets `TaskRevokedError`."""
+        log.info("task %s is ignored: its lock is held", self.request.id)
+        self.backend.mark_as_revoked(
+            self.request.id or "",
+            "its lock is held",
+            request=self.request,
+            store_result=not (self.ignore_result or self.request.ignore_result),
+        )
+        raise Ignore(str(error)) from error
+
+
+class OnceTask(_GuardedTask):
+    """The base of a task that runs once for each key. Its attributes are options of `@app.task(base=OnceTask, ...)`.
+
+    The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their
+    `__call__` runs inside the attempt, so the result is stored only after they have returned.
+    """
+
+    once: str | None = None
+    """The template of the key that identifies the work."""
+    once_retain: float = RETAIN_SECONDS
+    """Seconds for which duplicates get the stored result."""
+    once_recover: Callable[..., Any] | None = None
+    """Returns the result of an attempt in doubt, or `NOT_DONE`. It has the parameters of the task, including a bound `self`."""
+    once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
+    """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
+    once_payload: str | Sequence[str] | None = None
+    """The arguments that must be equal in duplicates; None: all."""
+
+    # Redelivery is safe, and it starts the recovery after a worker was killed.
+    acks_late = True
+    reject_on_worker_lost = True
+
+    @classmethod
+    def on_bound(cls, app: Celery) -> None:
+        """Check the options when Celery binds the task to `app`.
+
+        Raises:
+            ImproperlyConfigured: The task has no `once` key.
+            TypeError: The function, `once_recover` or `once_no_effect` is unusable.
+            ValueError: A template or another option is invalid.
+        """
+        super().on_bound(app)
+        _ = cls.__new__(cls)._once_function  # Celery passes no instance, and `run` must be bound
+
+    def retry(self, *args: Any, **kwargs: Any) -> Any:
+        """Retry as `Task.retry` does. With `throw=False`, keep the body's return value from being stored as the result."""
+        retry = super().retry(*args, **kwargs)
+        for attempt in self._call_states()[-1:]:
+            attempt.body_error = retry
+        return retry
+
+    @functools.cached_property
+    def _no_effect(self) -> tuple[type[Exception], ...]:
+        given = self.once_no_effect
+        return (given,) if isinstance(given, type) else tuple(given)
+
+    @functools.cached_property
+    def _once_function(self) -> OnceFunction:
+        if not isinstance(self.once, str):
+            raise ImproperlyConfigured(
+                f'the task {self.name} has once={self.once!r}; set one key template, such as once="payments/{{payment}}"'
+            )
+        recover = type(self).once_recover
+        if recover is not None and inspect.ismethod(
+            inspect.unwrap(self.run, stop=inspect.ismethod)
+        ):
+            recover = MethodType(recover, self)
+        # Check the user's own values; the wrappers below would hide their faults.
+        OnceFunction(self.run, self.once, recover=recover, no_effect=self._no_effect)
+
+        @functools.wraps(self.run)
+        def body(*_args: Any, **_kwargs: Any) -> Any:
+            return self._call_states()[-1].call_body()
+
+        return OnceFunction(
+            body,
+            self.once,
+            retain=self.once_retain,
+            lock=self.lock,
+            recover=None if recover is None else self._wrap_recover(recover),
+            no_effect=NoEffect,
+            payload=self.once_payload,
+            wait=self.lock_wait,
+            ttl=self.lock_ttl,
+            max_hold=self.lock_max_hold,
+        )
+
+    def _wrap_recover(self, recover: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(recover)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return self._call_states()[-1].call_recover(lambda: recover(*args, **kwargs))
+
+        return wrapper
+
+    def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
+        client = client_of(self.app)
+        check_usage(client._settings, self.once)
+        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect)
+        with self._calling(attempt):
+            try:
+                return self._once_function.call(client, args, kwargs)
+            except NoEffect as wrapper:
+                failure = wrapper.error
+            except _TRANSIENT as error:
+                if error is attempt.task_error or not self._can_requeue(error):
+                    raise
+                # This is safe after the body too: the next delivery finds the key done or in doubt.
+                self._go_back(error)
+        raise failure
+
+    def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        attempts = self._call_states()
+        if not attempts or attempts[-1].is_running:  # `task.run()`, called by the user
+            return self._around_call(
+                lambda *_, **__: self._around_run(run, args, kwargs), args, kwargs
+            )
+        return attempts[-1].run(lambda: run(*args, **kwargs))

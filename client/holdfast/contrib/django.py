@@ -10,35 +10,41 @@
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
 error. Only the fence can refuse what it has already sent.
 
-The exit codes are those of `holdfast lock`: 1 held, 2 refused, 69 unreachable, 75 lost.
+Exit codes: 0 already done, 1 held or in doubt, 2 refused, 69 unreachable, 75 lost.
 """
 
 from __future__ import annotations
 
+import inspect
+import logging
 import signal
 import threading
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
+from django.db import connections
 
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.contrib import process_owner
+from holdfast.contrib._intercept import intercept
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from holdfast.blocking import BlockingGrant
     from holdfast.grant import Grant
 
 __all__ = ["LockedCommand"]
 
+log: Final = logging.getLogger("holdfast")
+
 
 class LockedCommand(BaseCommand):
-    """The base of a command that runs under a lock. With a base of your own: `class Command(LockedCommand, YourBase)`."""
+    """The base of a command that runs under a lock. Other base classes may come before or after it."""
 
     lock: str | None = None
     """The key. For one that depends on the options override `lock_key`."""
@@ -54,6 +60,14 @@ class LockedCommand(BaseCommand):
     grant: BlockingGrant
     """The grant of this run. Pass its `fence` to the systems that the command writes to. Set while `handle` runs."""
 
+    _lock_stack: ExitStack | None = None
+    _is_locked = False
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        intercept(cls, "execute", cls._around_execute)
+        intercept(cls, "handle", cls._around_handle)
+
     def lock_key(self, *_args: Any, **_options: Any) -> str:
         """The key of this run, from its arguments: `return f"reports/{options['tenant']}"`."""
         if self.lock is None:
@@ -61,42 +75,113 @@ class LockedCommand(BaseCommand):
         return self.lock
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Django's entry for the command line and for `call_command`: acquire, run, release."""
-        key = self.lock_key(*args, **options)
-        losing = _Losing()
+        """Run the command under its lock. Django calls this for the command line and for `call_command`.
+
+        Returns:
+            The output of `handle`, or None if the command was skipped.
+
+        Raises:
+            CommandError: The lock was not acquired, or was lost.
+            TypeError: `handle` is a coroutine or a generator.
+        """
+        return self._run_locked(super().execute, args, options)
+
+    def _around_execute(
+        self, execute: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        """Release the lock only after every override of `execute` has returned, because an override may commit."""
+        outer = self._lock_stack, self._is_locked
         try:
-            with ExitStack() as stack:
-                client = stack.enter_context(_connect())
-                lock = client.lock(
-                    key,
-                    wait=self.lock_wait,
-                    ttl=self.lock_ttl,
-                    max_hold=self.lock_max_hold,
-                    on_lost=losing.lost,
-                )
-                try:
-                    self.grant = stack.enter_context(lock)
-                except holdfast.NotAcquired as error:
-                    if self.lock_when_held == "skip":
-                        self._say(f"skipped: {error}", options)
-                        return None
-                    raise CommandError(str(error), returncode=exit_codes.CONFLICT) from error
-                except holdfast.HoldfastError as error:
-                    is_wrong = isinstance(error, holdfast.Refused | holdfast.Unsuitable)
-                    is_wrong &= not isinstance(error, holdfast.LimitReached)
-                    code = exit_codes.USAGE if is_wrong else exit_codes.UNREACHABLE
-                    raise CommandError(str(error), returncode=code) from error
-                with losing.interrupts():
-                    return super().execute(*args, **options)
+            with ExitStack() as self._lock_stack:
+                self._is_locked = False
+                return execute(*args, **options)
         except holdfast.LockLost as error:
-            if error.token != self.grant.token:
-                raise  # of a lock that `handle` took
+            if not hasattr(self, "grant") or error.token != self.grant.token:
+                raise  # of a lock that the command took itself
             raise CommandError(str(error), returncode=exit_codes.LOST) from error
+        finally:
+            self._lock_stack, self._is_locked = outer
+
+    def _around_handle(
+        self, handle: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        """Acquire the lock if an override of `execute` has called `handle` without `super()`."""
+        if self._lock_stack is None:  # a direct call, as in a unit test
+            return handle(*args, **options)
+        if not self._is_locked:
+            return self._run_locked(self.handle, args, options)
+        output = handle(*args, **options)
+        if inspect.iscoroutine(output) or inspect.isgenerator(output):
+            output.close()
+            raise TypeError(
+                f"handle of {type(self).__module__} returned a {type(output).__name__}, which would run outside the lock; "
+                "run it to its end inside handle"
+            )
+        return output
+
+    def _run_locked(
+        self, body: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        stack = self._lock_stack
+        if stack is None:  # called through the class: `Command.execute(command)`
+            return self._around_execute(lambda: self._run_locked(body, args, options), (), {})
+        stack.close()  # an override may run the command repeatedly, for example once per tenant
+        if not self._acquire(stack, self.lock_key(*args, **options), options):
+            return None
+        self._is_locked = True
+        try:
+            return body(*args, **options)
+        except (Exception, KeyboardInterrupt):
+            self.grant.mark_failed()  # an override may catch the error before it reaches the lock
+            raise
+        finally:
+            self._is_locked = False
+
+    def _acquire(self, stack: ExitStack, key: str, options: dict[str, Any]) -> bool:
+        """Hold `key` until `stack` is closed. Return False if the command is to be skipped."""
+        losing = _Losing()
+        lock = stack.enter_context(_connect()).lock(
+            key,
+            wait=self.lock_wait,
+            ttl=self.lock_ttl,
+            max_hold=self.lock_max_hold,
+            on_lost=losing.lost,
+        )
+        try:
+            self.grant = stack.enter_context(lock)
+        except holdfast.InDoubt as error:
+            message = f"{error}; check what the last run did, then run `holdfast resolve`"
+            raise CommandError(message, returncode=exit_codes.CONFLICT) from error
+        except holdfast.NotAcquired as error:
+            # A scheduler would retry a failure until the done record has expired, and so repeat the work.
+            if self.lock_when_held == "skip" or isinstance(error, holdfast.AlreadyDone):
+                self._say(f"skipped: {error}", options)
+                return False
+            raise CommandError(str(error), returncode=exit_codes.CONFLICT) from error
+        except holdfast.HoldfastError as error:
+            is_wrong = isinstance(error, holdfast.Refused | holdfast.Unsuitable)
+            is_wrong &= not isinstance(error, holdfast.LimitReached)
+            code = exit_codes.USAGE if is_wrong else exit_codes.UNREACHABLE
+            raise CommandError(str(error), returncode=code) from error
+        stack.callback(_warn_of_open_transactions, type(self).__module__)
+        stack.enter_context(losing.interrupts())
+        return True
 
     def _say(self, sentence: str, options: dict[str, Any]) -> None:
         """On standard error, which `call_command` may have put elsewhere; `execute` of Django looks at that later."""
         stderr = options.get("stderr")
         (self.stderr if stderr is None else OutputWrapper(stderr)).write(sentence)
+
+
+def _warn_of_open_transactions(command: str) -> None:
+    """Log a warning for each open transaction. An error would break Django's `TestCase`, which runs inside one."""
+    for connection in connections.all(initialized_only=True):
+        if connection.in_atomic_block:
+            log.warning(
+                "%s releases its lock before the transaction on database %r commits; move atomic() into the command",
+                command,
+                connection.alias,
+            )
 
 
 def _connect() -> holdfast.Client:

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from holdfast.errors import BadRequest, HoldfastError, LockLost, NotAllowed
+from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -31,8 +32,10 @@ STAND_AGAIN_SECONDS: Final = 1.0
 """After the coordinator could not be reached: the client itself has asked for some fifteen seconds by then."""
 AFTER_FAILURE_SECONDS: Final = 5.0
 """After the work has failed: long enough for another process to lead, and a repeated fault does not fill the log."""
+IN_DOUBT_SECONDS: Final = 5.0
+"""Between checks of whether an operator has resolved a key that is in doubt."""
 STOP_SECONDS: Final = 10.0
-"""For the clean-up of cancelled work. After that the program continues to end, and the lock ends with its session."""
+"""For the clean-up of cancelled work. After that the shutdown continues, and the lock is held until the work or process ends."""
 
 
 class Leadership:
@@ -65,41 +68,74 @@ async def lead(
 ) -> None:
     """Campaign for `key`, and run `work(grant)` whenever it is granted, until this is cancelled.
 
-    If the work returns, this process stays the leader, so that no other one does the work again. Raises `BadRequest` and
-    `NotAllowed`, because a retry would fail as well. `pause`: waits that many seconds.
+    If the work returns, this process stays the leader, so that no other one repeats the work. If the work raises or is cancelled,
+    the hold is recorded as failed. The campaign ends if the key is done, and is suspended while the key is in doubt.
+
+    Args:
+        client: The client that holds the lock.
+        key: The key of the lock.
+        work: The coroutine function that the leader runs.
+        leadership: Updated when this process gains or loses the lock.
+        pause: Waits for a number of seconds.
+
+    Raises:
+        BadRequest: The key is invalid.
+        NotAllowed: The credential lacks the right to lock the key.
     """
+    is_doubt_reported = False
     while True:
         seconds = 0.0
         try:
             async with client.lock(key, wait=None) as grant:
+                is_doubt_reported = False
                 leadership._grant = grant
                 try:
-                    await _until_failure(work, grant)
+                    if await _run_work(work, grant):
+                        # The work is finished, so a shutdown from here on ends the hold cleanly.
+                        with suppress(asyncio.CancelledError):
+                            await asyncio.get_running_loop().create_future()
                 finally:
                     leadership._grant = None
             seconds = AFTER_FAILURE_SECONDS
         except LockLost as error:
             log.warning("the lead was lost (%s); standing for it again", error.reason)
+        except AlreadyDone as error:
+            log.info("this process has stopped campaigning: %s", error)
+            return
+        except InDoubt as error:
+            if not is_doubt_reported:
+                log.warning("%s; no process leads until you run `holdfast resolve`", error)
+            is_doubt_reported = True
+            seconds = IN_DOUBT_SECONDS
         except (BadRequest, NotAllowed):
             raise
         except HoldfastError as error:
             log.warning("could not campaign: %s", error)
             seconds = STAND_AGAIN_SECONDS
+        _raise_if_cancelled()
         if seconds:
             await pause(seconds)
 
 
-async def _until_failure(work: Work, grant: AsyncGrant) -> None:
-    """Returns only if the work fails. Its errors are handled here, whatever their type, and never count as errors of the lock."""
-    task = asyncio.current_task()
+async def _run_work(work: Work, grant: AsyncGrant) -> bool:
+    """Run the work, and return whether it succeeded. Its errors never count as errors of the lock."""
     try:
         await work(grant)
-    except Exception:
+    except (Exception, asyncio.CancelledError) as error:
+        if isinstance(error, asyncio.CancelledError):
+            _raise_if_cancelled()  # otherwise the work has awaited a task that was cancelled
         log.exception("the leader's work failed; giving up the lead")
-        return
+        grant.mark_failed()
+        return False
+    _raise_if_cancelled()
+    return True
+
+
+def _raise_if_cancelled() -> None:
+    """Raise a cancellation of the current task that was suppressed or replaced by another error."""
+    task = asyncio.current_task()
     if task is not None and task.cancelling():
-        raise asyncio.CancelledError  # the work has suppressed it
-    await asyncio.get_running_loop().create_future()
+        raise asyncio.CancelledError
 
 
 async def stop(leading: asyncio.Task[None], *, seconds: float = STOP_SECONDS) -> None:

@@ -57,10 +57,15 @@ def leader_lifespan(
         leadership = Leadership()
         async with AsyncExitStack() as stack:
             inner = None if lifespan is None else await stack.enter_async_context(lifespan(app))
-            client = await stack.enter_async_context(holdfast.connect(address, **options))
-            leading = asyncio.create_task(
-                lead(client, key, work, leadership), name="holdfast: leading"
-            )
+            connection = await stack.enter_async_context(AsyncExitStack())
+            client = await connection.enter_async_context(holdfast.connect(address, **options))
+
+            async def campaign() -> None:
+                # The task takes over the client. Closing it at shutdown would release the lock of work that has not stopped yet.
+                async with connection.pop_all():
+                    await lead(client, key, work, leadership)
+
+            leading = asyncio.create_task(campaign(), name="holdfast: leading")
             leading.add_done_callback(_report)
             stack.push_async_callback(stop, leading)
             yield {**(inner or {}), state: leadership}

@@ -1,0 +1,99 @@
+"""Observes the body of a `OnceTask` through the layers that Celery and other base classes put around it.
+
+Rule: what the body did decides how the attempt ends. A layer that replaces or swallows its exception, or calls it again, can
+neither mark the key as done nor repeat the effect.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from celery.exceptions import Retry
+
+from holdfast.once import NOT_DONE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class NoEffect(Exception):
+    """Carries an error out of an attempt whose body certainly had no effect."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class TaskAttempt:
+    """One call of a `OnceTask`. `call_task` calls the layers, which reach `run` in place of the task's function."""
+
+    def __init__(
+        self, call_task: Callable[[], Any], no_effect: tuple[type[Exception], ...]
+    ) -> None:
+        self._call_task = call_task
+        self._no_effect = no_effect
+        self._recover: Callable[[], Any] | None = None
+        self._has_started = self._is_not_done = False
+        self.is_running = False
+        self.body_error: BaseException | None = None
+        """The exception of the body or of `recover`, before any layer saw it."""
+        self.task_error: BaseException | None = None
+        """The exception that left the outermost layer."""
+
+    def call_body(self) -> Any:
+        """Run the body inside the layers. Raise `NoEffect` for a failure that leaves no doubt."""
+        try:
+            return self._call_layers(None)
+        except Exception as error:
+            if self._may_have_acted():
+                raise
+            raise NoEffect(error) from error
+
+    def call_recover(self, recover: Callable[[], Any]) -> Any:
+        """Run `recover` inside the same layers, so that it has the body's application context, commit and retry policy."""
+        result = self._call_layers(recover)
+        return NOT_DONE if self._is_not_done else result
+
+    def run(self, body: Callable[[], Any]) -> Any:
+        """Call `body`, or `recover` during a recovery, and record how it ended."""
+        if self._recover is None and self._may_have_acted():
+            raise RuntimeError(
+                "a base class called the body of a OnceTask twice in one attempt; use autoretry_for or self.retry instead"
+            ) from self.body_error
+        self._has_started = self.is_running = True
+        self.body_error = None
+        try:
+            result = (self._recover or body)()
+        except BaseException as error:
+            self.body_error = error
+            raise
+        finally:
+            self.is_running = False
+        self._is_not_done = result is NOT_DONE
+        return result
+
+    def _call_layers(self, recover: Callable[[], Any] | None) -> Any:
+        self._recover = recover
+        self._has_started = self._is_not_done = False
+        try:
+            result = self._call_task()
+            self._check_success()
+        except BaseException as error:
+            self.task_error = error
+            raise
+        return result
+
+    def _check_success(self) -> None:
+        if self.body_error is not None:
+            raise self.body_error
+        if not self._has_started:
+            # A layer may have called the function by another route, so its effect is unknown.
+            self._has_started = True
+            raise RuntimeError(
+                "a base class of a OnceTask returned without calling self.run; raise Ignore to skip a task"
+            )
+
+    def _may_have_acted(self) -> bool:
+        error = self.body_error
+        cause = error.exc if isinstance(error, Retry) else error
+        return self._has_started and not isinstance(cause, self._no_effect)
