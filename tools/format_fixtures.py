@@ -32,11 +32,13 @@ import msgspec
 
 from holdfast.table import (
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Checkpoint,
     CloseSession,
     Complete,
+    CompleteKeys,
     Entry,
     ForceRelease,
     Limits,
@@ -46,15 +48,17 @@ from holdfast.table import (
     Operation,
     Origin,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     Resolve,
+    ResolveDone,
     Terms,
     Withdraw,
     decode_entry,
     encode_entry,
     encode_operation,
 )
-from holdfast.table.levels import HIGHEST, MEMBERS_CHANGE
+from holdfast.table.levels import ATTEMPTS, HIGHEST, MEMBERS_CHANGE
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft import frames, messages
 from holdfast_coordinator.raft.configuration import Configuration, Member
@@ -69,7 +73,7 @@ HELD: Final = 40
 """Holds at the end, and some hundred entries before: a snapshot and a journal behind it."""
 SETTINGS: Final = "snapshots: {after_entries: 60, keep_entries: 10}"
 SNAPSHOT_WITHIN_SECONDS: Final = 60.0
-ATTEMPTS: Final = 20
+TRIES: Final = 20
 """To change the members, a second apart."""
 
 
@@ -109,6 +113,35 @@ def operations() -> list[Operation]:
     ]
 
 
+def attempt_operations(last_token: int) -> list[Operation]:
+    """Return the operations of level 5, which leave every new kind of record in the state."""
+    session = "g" * 32
+
+    def attempt(*keys: str, wait_ms: int = 0) -> Acquire:
+        terms = Terms(attempt=Attempt(keys[0], "digest", recover=True))
+        return Acquire(keys, session, wait_ms=wait_ms, terms=terms)
+
+    return [
+        OpenSession(session, 60_000),
+        attempt("once/done", "customer"),
+        Complete(session, last_token + 1, '{"id":1}', DAY_MS),
+        attempt("once/doubt", "customer"),
+        ReleaseWithOutcome(session, last_token + 2, "failed"),
+        attempt("once/recovering"),
+        Release(session, last_token + 3),
+        attempt("once/recovering"),
+        attempt("once/recovering", wait_ms=20_000),
+        Acquire(("failed",), session),
+        Checkpoint(session, last_token + 5, "charged"),
+        ReleaseWithOutcome(session, last_token + 5, "unclean"),
+        Acquire(("account", "order"), session),
+        CompleteKeys(session, last_token + 6, "receipt", DAY_MS, ("order",)),
+        attempt("once/resolved"),
+        Release(session, last_token + 7),
+        ResolveDone("once/resolved", last_token + 7, "found the charge", "on-call", "2", DAY_MS),
+    ]
+
+
 def entries(level: int) -> list[bytes]:
     """A few operations each; then time passes, and sessions expire."""
     made, sequence, kinds = [], 0, operations()
@@ -118,6 +151,10 @@ def entries(level: int) -> list[bytes]:
             sequence += 1
             addressed.append((Origin("n1", 1, sequence), operation))
         made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
+    if level >= ATTEMPTS:
+        further = enumerate(attempt_operations(machine_after(made).last_token), sequence + 1)
+        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
+        made.append(encode_entry(_entry(level, 7, 25, numbered)))
     made += [encode_entry(_entry(level, 7, 500)) for _ in range(6)]
     return made
 
@@ -220,6 +257,12 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                 await post("locks/release", {"session": session, "token": grant["token"]}, node)
         note = {"session": session, "token": held["kept/0"], "value": "psp_called"}
         await post("locks/checkpoint", note)
+        if level >= ATTEMPTS:
+            attempt = {"session": session, "attempt": {"digest": "digest"}}
+            done = {"result": "1", "retain_ms": DAY_MS}
+            for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
+                grant = await post("locks/acquire", {"key": f"once/{call}", **attempt})
+                await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
         async with asyncio.timeout(SNAPSHOT_WITHIN_SECONDS):
             while not all(_has_snapshot(cluster, name) for name in cluster.names):
                 await post("sessions/renew", {"session": session})
@@ -231,7 +274,7 @@ async def _leave_and_join(cluster: LocalCluster, name: str) -> None:
     others = ",".join(cluster.url(other) for other in cluster.names if other != name)
     config = ("--config", str(cluster.config_path))
     for arguments in (("remove", name), ("add", name, *config)):
-        for _ in range(ATTEMPTS):  # until the level is reached, and the last change is committed
+        for _ in range(TRIES):  # until the level is reached, and the last change is committed
             command = (
                 sys.executable,
                 "-m",

@@ -129,6 +129,58 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
         await release(cluster, http, told)
 
 
+async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Path) -> None:
+    """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts."""
+    kept.unpack_directories(1, tmp_path)
+    told = kept.read_json(1, "cluster.json")
+    cluster = Kept(tmp_path, settings="format_level_max: 4")
+    charges = []
+    async with (
+        cluster,
+        aiohttp.ClientSession() as http,
+        holdfast.connect(cluster.endpoints, ttl=30.0) as client,
+    ):
+
+        @client.once("payments/{payment}")
+        async def collect(payment):
+            charges.append(payment)
+            if payment == "timeout":
+                raise TimeoutError
+            return payment
+
+        async def is_failure_recorded():
+            with pytest.raises(KeyError):
+                async with client.lock("failing"):
+                    raise KeyError
+            async with client.lock("failing") as grant:
+                return grant.previous.failed
+
+        await until(lambda: all('"format_level": 4' in cluster.log(name) for name in cluster.names))
+        assert not await is_failure_recorded()
+        with pytest.raises(holdfast.Refused, match="format level 5"):
+            await collect("early")
+
+        work = Work(client)
+        working = asyncio.ensure_future(work.go_on())
+        cluster.hold_at(None)
+        await restart_each(cluster, http, work)
+        await until(lambda: all('"format_level": 5' in cluster.log(name) for name in cluster.names))
+        assert await is_failure_recorded()
+        assert await collect("paid") == "paid"
+        with pytest.raises(TimeoutError):
+            await collect("timeout")
+
+        await restart_each(cluster, http, work)
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+        assert await collect("paid") == "paid"
+        with pytest.raises(holdfast.InDoubt):
+            await collect("timeout")
+        assert charges == ["paid", "timeout"]
+        assert work.tokens == sorted(set(work.tokens))
+        await check_held(cluster, http, told)
+
+
 async def check_held(cluster: Kept, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:
     """What the first version granted, to the token."""
     url = f"{cluster.url('n1')}/v1/locks?prefix=kept/&limit=1000"
