@@ -45,15 +45,15 @@ def sigterm() -> Iterator[None]:
 
 
 async def test_every_piece_of_the_page_runs() -> None:
-    """And does what it says: two captures with rising fences, a charge, batches."""
-    ledger, provider, stored = Recorder(), Recorder(), []
+    """And does what it says: two captures with rising fences, an upload, batches."""
+    ledger, storage, stored = Recorder(), Recorder(), []
 
     async def store(batch: int) -> None:
         stored.append(batch)
 
     names: dict[str, Any] = {
         "ledger": ledger,
-        "provider": provider,
+        "storage": storage,
         "store": store,
         "batches": [1, 2, 3],
     }
@@ -66,7 +66,7 @@ async def test_every_piece_of_the_page_runs() -> None:
     await names["hf"].aclose()
     assert [name for name, _ in ledger.calls] == ["capture", "capture"]
     assert ledger.calls[0][1] < ledger.calls[1][1]
-    assert [name for name, _ in provider.calls] == ["charge"]
+    assert [name for name, _ in storage.calls] == ["upload"]
     assert stored == [1, 2, 3]
     assert names["is_ours"] is True
 

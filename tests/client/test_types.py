@@ -57,6 +57,17 @@ from typing import Any, assert_type
 hf = holdfast.connect("memory://")
 blocking = holdfast.connect_sync("memory://")
 
+@blocking.once("{payment}", retain=holdfast.DAY, recover=lambda payment: holdfast.NOT_DONE, no_effect=(KeyError,))
+def once_blocking(payment: str) -> int: return 0
+
+@hf.once("{payment}")
+async def once_async(payment: str) -> str:
+    assert_type(once_blocking(payment), int)
+    return holdfast.current_grant().idempotency_key
+
+async def use_once() -> None:
+    assert_type(await once_async(payment="p"), str)
+
 @hf.locked("customer:{customer_id}")
 async def collect(customer_id: int, *, amount: int = 1) -> str: ...
 

@@ -1,0 +1,139 @@
+"""Every way to leave work unfinished keeps the checkpoint and tells the next holder."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+import holdfast
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+def by_block(hf, error=TimeoutError, **options):
+    with pytest.raises(error), hf.lock("k", **options) as grant:  # noqa: PT012 - the block is under test
+        grant.checkpoint("charged")
+        raise error(143)
+
+
+def by_sigterm(hf):
+    by_block(hf, SystemExit)
+
+
+def by_decorator(hf):
+    @hf.locked("k")
+    def work():
+        holdfast.current_grant().checkpoint("charged")
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        work()
+
+
+def by_release(hf):
+    lock = hf.lock("k")
+    lock.acquire().checkpoint("charged")
+    lock.release(failed=True)
+
+
+def by_release_lock(hf):
+    hf.acquire_lock("k")
+    hf.grant_of("k").checkpoint("charged")
+    hf.release_lock("k", failed=True)
+
+
+def by_closing(hf):
+    hf.lock("k").acquire().checkpoint("charged")
+    hf.close()
+
+
+def by_leaving_the_client(hf):
+    hf.acquire_lock("k")
+    hf.grant_of("k").checkpoint("charged")
+    with pytest.raises(TimeoutError), hf:
+        raise TimeoutError
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [
+        by_block,
+        by_sigterm,
+        by_decorator,
+        by_release,
+        by_release_lock,
+        by_closing,
+        by_leaving_the_client,
+    ],
+)
+def test_a_failure_frees_the_lock_and_keeps_the_checkpoint(holdfast_cluster, hf, fail):
+    fail(holdfast_cluster.connect_sync())
+    with hf.lock("k", require_clean=True) as grant:
+        assert (grant.previous.ended, grant.previous.failed) == ("released", True)
+        assert grant.previous_checkpoint.value == "charged"
+    assert [each.failed for each in hf.history("k")] == [False, True, False, False]
+    assert hf.read_lock("k").checkpoint is None
+
+
+def test_a_successful_exit_and_a_handled_inner_error_are_clean(hf):
+    with pytest.raises(SystemExit), hf.lock("k"):
+        raise SystemExit(0)
+    with hf.lock("k"):
+        by_block(hf, reentrant=True)
+    assert [each.failed for each in hf.history("k")] == [False] * 4
+
+
+def test_on_unclean_applies_to_a_failure_only_on_request(hf):
+    by_block(hf, on_unclean="refuse")
+    by_block(hf, on_unclean="refuse", unclean_on_error=True)
+    with pytest.raises(holdfast.InDoubt, match="failed"):
+        hf.lock("k").acquire()
+
+
+@pytest.mark.parametrize("result", ["x" * 5000, b"bytes"], ids=["too long", "not text"])
+def test_a_refused_complete_is_unclean(hf, result):
+    with pytest.raises((holdfast.BadRequest, TypeError)), hf.lock("k") as grant:
+        grant.complete(result, retain=60)
+    with pytest.raises(holdfast.InDoubt):
+        hf.lock("k", require_clean=True).acquire()
+
+
+def test_complete_warns_unless_it_names_its_key(hf, caplog):
+    with hf.lock(["customer", "first"]) as grant:
+        grant.complete("receipt", retain=60, key="first")
+    assert "ambiguous" not in caplog.text
+    with hf.lock(["customer", "second"]) as grant:
+        grant.complete("receipt", retain=60)
+    assert "ambiguous" in caplog.text
+
+
+@pytest.mark.parametrize("lost", ["release", "acquire"])
+async def test_closing_the_client_does_not_erase_a_crash(holdfast_cluster, lost):
+    """The close must not overtake a failed release, or the withdrawal of a grant that never arrived."""
+    async with holdfast_cluster as cluster:
+        crashed = await (first := cluster.connect()).lock("k").acquire()
+        await crashed.checkpoint("charged")
+        cluster.expire(crashed)
+        hf = cluster.connect()
+        (cluster.lose_request if lost == "release" else cluster.lose_reply)(hf, lost, times=100)
+
+        async def work():
+            with contextlib.suppress(TimeoutError):
+                async with hf.lock("k"):
+                    raise TimeoutError
+
+        task = asyncio.create_task(work())
+        await cluster.settle()
+        assert "k" in cluster.held()
+        cluster.mend()
+        await hf.aclose()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        assert (await first.read_lock("k")).checkpoint.value == "charged"
+        with pytest.raises(holdfast.InDoubt):
+            await first.lock("k", require_clean=True).acquire()

@@ -1,0 +1,127 @@
+"""What the client of `once` checks and decides. `tests/conformance` has the guarantees on every store."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import dataclass
+
+import pytest
+
+import holdfast
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+def body(payment, amount=1): ...
+
+
+async def coroutine(payment, amount=1): ...
+
+
+def generator(payment):
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "message"),
+    [
+        (coroutine, {}, "holdfast.connect"),
+        (generator, {}, "generator"),
+        (body, {"recover": coroutine}, "blocking"),
+        (body, {"recover": lambda: None}, "must accept"),
+        (body, {"no_effect": (KeyboardInterrupt,)}, "no_effect"),
+        (body, {"payload": ["amuont"]}, "amuont"),
+        (body, {"lock": "{customer}"}, "customer"),
+        (body, {"retain": 31 * holdfast.DAY}, "retain"),
+        (body, {"on_unclean": "refuse"}, "no option"),
+    ],
+)
+def test_mistakes_are_refused_at_decoration(hf, function, options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        hf.once("{payment}", **options)(function)
+
+
+def test_unusable_arguments_and_annotations_are_refused_before_the_attempt(hf):
+    def connect(payment) -> socket.socket: ...
+
+    with pytest.raises(TypeError, match="socket cannot be stored"):
+        hf.once("{payment}")(connect)("p")
+    with pytest.raises(TypeError, match="'amount' cannot be compared"):
+        hf.once("{payment}")(body)("p", object())
+    assert list(hf.history("p")) == []
+
+
+def test_a_local_dataclass_is_restored_and_can_be_supplied_by_an_operator(hf):
+    @dataclass
+    class Receipt:
+        id: str
+
+    @hf.once("{payment}")
+    def collect(payment) -> Receipt:
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        collect("p")
+    doubt, said = hf.read_lock("p").closed, {"reason": "found", "operator": "on-call"}
+    assert hf.resolve("p", token=doubt.token, result="ch_1", **said)
+    assert not hf.resolve("p", token=doubt.token, **said), (
+        "an outdated view must not reopen finished work"
+    )
+    with pytest.raises(holdfast.ResultNotReadable) as unreadable:
+        collect("p")
+    assert hf.resolve("p", token=unreadable.value.closed.token, result='{"id": "ch_1"}', **said)
+    assert collect("p") == Receipt("ch_1")
+
+
+def test_a_lookup_that_returns_none_does_not_mark_the_payment_as_paid(hf):
+    seen = []
+
+    @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)))
+    def collect(payment, amount=5) -> dict:
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        collect("p")
+    with pytest.raises(TypeError, match="NOT_DONE"):
+        collect("p")
+    assert seen == [("p", 5)]
+    assert hf.read_lock("p").closed.by == "in_doubt"
+
+
+def test_the_result_of_another_key_is_never_returned(hf):
+    with hf.lock("customer") as grant:
+        grant.complete("null", retain=60)
+    with pytest.raises(holdfast.AlreadyDone):
+        hf.once("{payment}", lock="customer")(body)("p")
+    with pytest.raises(holdfast.AlreadyDone):
+        hf.once("{payment}")(lambda payment: hf.lock("customer").acquire())("p")
+
+
+def test_the_body_does_not_start_after_recover_has_outlived_the_lease(hf, holdfast_cluster):
+    runs = []
+
+    def stall(payment):
+        holdfast_cluster.partition(hf)
+        holdfast_cluster.advance_sync(60)
+        holdfast_cluster.heal()
+        return holdfast.NOT_DONE
+
+    @hf.once("{payment}", recover=stall)
+    def collect(payment):
+        runs.append(payment)
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        collect("p")
+    with pytest.raises(holdfast.LockLost):
+        collect("p")
+    assert runs == ["p"]
+
+
+def test_an_ordinary_lock_has_no_idempotency_key(hf):
+    """One key for all payments of a customer would make the provider drop the second payment."""
+    with hf.lock("customer") as grant:
+        assert not hasattr(grant, "idempotency_key")
