@@ -130,21 +130,17 @@ def python_told(result: dict[str, Any]) -> str:
 
 
 def headline(result: dict[str, Any]) -> list[str]:
-    """One sentence: what three nodes do beside one Redis, and beside etcd. Nothing, if they were not measured."""
+    """Return one sentence on the throughput relative to etcd. Redis is left out, because its client limits its rate."""
     rows = result["measurements"].get("cycles", {}).get("rows", [])
     rates = {(row["contender"], row["workers"]): row["per_second"] for row in rows}
     workers = max((n for name, n in rates if name == "holdfast"), default=0)
-    peers = {"redis": "one Redis that syncs every write", "etcd": "etcd"}
-    times = {
-        title: rates["holdfast", workers] / rates[name, workers]
-        for name, title in peers.items()
-        if (name, workers) in rates
-    }
-    if not times:
+    if ("etcd", workers) not in rates:
         return []
-    told = ", and ".join(f"{ratio:.1f} times those of {title}" for title, ratio in times.items())
-    told = told.replace("those of", "the lock cycles of", 1)
-    return [f"**Three nodes do {told} ({workers} workers).**", ""]
+    ratio = rates["holdfast", workers] / rates["etcd", workers]
+    return [
+        f"**Three nodes do {ratio:.1f} times the lock cycles of etcd ({workers} tasks in one client process).**",
+        "",
+    ]
 
 
 def readme(result: dict[str, Any]) -> str:

@@ -132,7 +132,8 @@ def grid_of_headline(result: dict[str, Any]) -> list[list[str]]:
     peers = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
     grid = [["", *peers.values()]]
     for workers in sorted({workers for _, workers in rows} & {64, 256}):
-        cells = [rows.get((name, workers)) for name in peers]
+        # One redis-py process saturates long before Redis does, so its rate says little about the server.
+        cells = [None if name == "redis" else rows.get((name, workers)) for name in peers]
         told = ["" if each is None else f"{each['per_second']:,.0f}" for each in cells]
         grid.append([f"lock cycles a second, {workers} workers", *told])
     alone = [rows.get((name, 1)) for name in peers]

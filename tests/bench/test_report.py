@@ -195,12 +195,10 @@ def test_both_pages_get_their_figures_and_keep_the_rest(
         told = page.read_text()
         assert told.startswith(before + report.BEGIN)
         assert told.endswith(report.END + after)
-        assert "1.5 times the lock cycles of one Redis that syncs every write" in told
-        assert "9.0 times those of etcd" in told
+        assert "times the lock cycles of one Redis" not in told
+        assert "9.0 times the lock cycles of etcd" in told
     assert "15% more CPU time" in report.PAGE.read_text()
-    assert (
-        "| lock cycles a second, 256 workers | 9,000 | 1,000 | 6,000 |" in report.README.read_text()
-    )
+    assert "| lock cycles a second, 256 workers | 9,000 | 1,000 |  |" in report.README.read_text()
 
 
 @pytest.mark.parametrize(
