@@ -2,8 +2,10 @@
 
     python tools/sql_fixtures.py NAME [--out tests/fixtures/sql]
 
-Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc, with
-its `client/` in PYTHONPATH.) It makes the store of locks and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
+Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc and
+`second` by 4c5322a, each with its `client/` in PYTHONPATH.)
+
+It makes the store of locks and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
 that pg_dump writes (`*.sql`). The locks are held by a session that lasts for ever, so that a test can ask for them in any year.
 """
 
@@ -20,8 +22,9 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import create_engine, event
 from sqlalchemy.engine import make_url
 
-from holdfast.stores.base import Ask, Granted
-from holdfast.stores.sql import schema, session_calls, transactions
+from holdfast.stores.base import Ask, Done, Granted
+from holdfast.stores.sql import endings, migration, schema, session_calls, transactions
+from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import Ledger
 
@@ -36,28 +39,39 @@ OTHER: Final = "another-session-of-then"
 
 
 def fill_store(url: str) -> None:
-    """Holds that last, holds that were released, a request that waits, one that was refused."""
+    """Holds that last, holds that were released, a request that waits, one that was refused, a done record and a doubt."""
     engine = create_engine(url)
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
     with engine.begin() as connection:
         schema.create(connection)
+        migration.add_records(connection)
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)
         for number in range(1, 6):
             released = _acquire(connection, HOLDER, number, "often")
-            transactions.release(connection, HOLDER, released)
+            endings.release(connection, HOLDER, released)
         _acquire(connection, HOLDER, 10, "held")
         _acquire(connection, HOLDER, 11, "held/a", "held/b")
         refused = Ask(OTHER, 1, ("held",), 0, -1, None, None)
         transactions.acquire(connection, refused, True)
         waits = Ask(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
         transactions.acquire(connection, waits, True)
+        done = _acquire(connection, HOLDER, 12, "done")
+        endings.complete(connection, HOLDER, done, Done('"receipt"', FOR_EVER_MS), None)
+        failed = _acquire(
+            connection, HOLDER, 13, "doubt", attempt=Attempt("doubt", "digest", False)
+        )
+        endings.release(connection, HOLDER, failed, "failed")
     engine.dispose()
 
 
-def _acquire(connection: Connection, session: str, number: int, *keys: str) -> int:
-    granted = transactions.acquire(connection, Ask(session, number, keys, 0, -1, None, None), True)
+def _acquire(
+    connection: Connection, session: str, number: int, *keys: str, attempt: Attempt | None = None
+) -> int:
+    granted = transactions.acquire(
+        connection, Ask(session, number, keys, 0, -1, None, None, attempt), True
+    )
     if not isinstance(granted, Granted):
         raise SystemExit(f"{keys} was not granted: {granted}")
     return granted.token

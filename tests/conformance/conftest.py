@@ -30,6 +30,8 @@ STORES = ("memory", "sqlite", "postgres", "redis", "cluster", "plain")
 """`cluster` is asked over the stream, as by default; `plain` is the same cluster, asked by a request for each call."""
 NETWORKED = ("postgres", "redis", "cluster", "plain")
 CLUSTERS = ("cluster", "plain")
+COLUMNS = (*STORES, "testing")
+"""A module may name its own `STORES`. `testing` is `holdfast.testing`, which has no address."""
 WHOLE = ("memory", *CLUSTERS)
 """Those that run the lock table itself, and so have all of it."""
 PATIENCE_SECONDS = 20.0
@@ -42,6 +44,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
+    names = getattr(metafunc.module, "STORES", names)
     marks: dict[str, Any] = {each: [pytest.mark.cluster] for each in CLUSTERS}
     metafunc.parametrize(
         "store", [pytest.param(each, marks=marks.get(each, [])) for each in names], scope="function"
@@ -51,6 +54,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.fixture
 def address(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """What `connect` takes."""
+    if store == "testing":
+        return ""
     if store == "memory":
         return f"memory://{secrets.token_hex(4)}"
     if store == "sqlite":
@@ -175,7 +180,9 @@ def is_free(clients: Callable[..., holdfast.AsyncClient]) -> Callable[[str], Awa
 
 # -- the table
 
-_NAME = re.compile(rf"tests/conformance/.*::(?P<test>[^\[]+)\[(?P<store>{'|'.join(STORES)})\b")
+_NAME = re.compile(
+    rf"tests/conformance/.*::(?P<test>[^\[]+)\[(?:\w+-)*?(?P<store>{'|'.join(COLUMNS)})\b"
+)
 _outcomes: dict[str, dict[str, str]] = {}
 
 
@@ -194,12 +201,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         return
     terminalreporter.section("conformance, store by store")
     width = max(map(len, _outcomes)) - len("test_")
-    head = "".join(f"{each:>10}" for each in STORES)
+    head = "".join(f"{each:>10}" for each in COLUMNS)
     terminalreporter.write_line(f"{'':{width}}{head}")
     for test, row in _outcomes.items():
-        cells = "".join(f"{row.get(each, '-'):>10}" for each in STORES)
+        cells = "".join(f"{row.get(each, '-'):>10}" for each in COLUMNS)
         name = test.removeprefix("test_").replace("_", " ")
         terminalreporter.write_line(f"{name:{width}}{cells}")
-    terminalreporter.write_line(
-        "-: the store has no network between it and the client, or exclusive locks and nothing else"
-    )
+    terminalreporter.write_line("-: the test does not apply to this store")

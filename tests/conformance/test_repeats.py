@@ -219,3 +219,21 @@ async def test_what_makes_no_sense_is_refused_by_name(
     answer = await raw.call("/locks/acquire", session=session, request_id=1, **body)
     assert answer.body["code"] == "bad_request"
     assert answer.body["field"] == field
+
+
+async def test_a_failed_hold_is_reported_until_the_key_is_used(
+    raw: Raw, clients: Clients, key: str
+) -> None:
+    """Grants that were cancelled or unused do not hide the failure; a clean hold does."""
+    hf, session = clients(), await raw.session()
+    with pytest.raises(ConnectionError):
+        async with hf.lock(key) as failed:
+            raise ConnectionError
+    assert (await raw.acquire(session, key, request_id=1)).status == 200
+    await raw.cancel(session, 1)
+    token = (await raw.acquire(session, key, request_id=2)).body["token"]
+    await raw.call("/locks/release", session=session, token=token, outcome="unused")
+    async with hf.lock(key) as clean:
+        assert clean.previous == holdfast.Previous(failed.token, "released", failed=True)
+    async with hf.lock(key) as grant:
+        assert grant.previous == holdfast.Previous(clean.token, "released")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
+from holdfast.once import OnceFunction
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,7 +42,7 @@ async def test_such_a_lock_is_refused_before_its_body_runs(
 
 
 async def test_whoever_needs_more_is_refused_when_connecting(address: str) -> None:
-    """`require` is for programs whose work ends with `complete`: nothing can know before that they will call it."""
+    """`require` is for programs whose work uses checkpoints: nothing can know before that they will write one."""
     with pytest.raises(holdfast.Unsuitable, match=r"memory.*cluster"):
         holdfast.connect(address, require="calls=all")
     async with holdfast.connect("memory://", require="calls=all"):
@@ -54,21 +55,43 @@ def test_what_a_holder_cannot_record_is_not_recorded(address: str) -> None:
         with pytest.raises(
             holdfast.Unsuitable, match="nothing was recorded, and the lock is still"
         ):
-            grant.complete("charged", retain=60)
-        with pytest.raises(
-            holdfast.Unsuitable, match="nothing was recorded, and the lock is still"
-        ):
             grant.checkpoint("charged")
         assert grant.remaining() > 0.0
         assert hf.read_lock("k").holders[0].token == grant.token
 
 
 async def test_looking_that_needs_more_is_refused_too(address: str) -> None:
-    """History, explanations, closures, and what an operator does."""
+    """History, explanations, and forced release."""
     async with holdfast.connect(address) as hf:
-        for call in (hf.explain("k"), hf.history_page("k"), hf.closures()):
+        for call in (hf.explain("k"), hf.history_page("k")):
             with pytest.raises(holdfast.Unsuitable, match="sqlite has exclusive locks"):
                 await call
         async with hf.lock("k"):
             with pytest.raises(holdfast.Unsuitable, match="sqlite has exclusive locks"):
                 await hf.force_release("k", reason="stuck", operator="me")
+
+
+async def test_redis_refuses_attempts_and_results(redis_url: str) -> None:
+    """Each error names the stores that keep results, and nothing changes."""
+    remedy = "redis keeps no results: .* Use SQLite, PostgreSQL"
+
+    async def collect() -> None:
+        pytest.fail("the body ran")
+
+    with pytest.raises(holdfast.Unsuitable, match="sqlite, postgresql"):
+        holdfast.connect(redis_url, require="calls=once")
+    async with holdfast.connect(redis_url) as hf:
+        with pytest.raises(holdfast.Unsuitable, match="redis"):
+            hf.once("k")(collect)
+        with pytest.raises(holdfast.Unsuitable, match="redis"):
+            await OnceFunction(collect, "k").call_async(hf, (), {})
+        async with hf.lock("k") as grant:
+            assert grant.previous is None
+            for call in (
+                grant.complete("charged", retain=60),
+                hf.closures(),
+                hf.resolve("k", token=grant.token, reason="checked", operator="me"),
+            ):
+                with pytest.raises(holdfast.Unsuitable, match=remedy):
+                    await call
+            assert (await hf.read_lock("k")).holders[0].token == grant.token

@@ -13,7 +13,16 @@ from sqlalchemy.exc import OperationalError
 import holdfast
 from holdfast.stores import waiting as waits
 from holdfast.stores.base import Ask, Granted, Refusal
-from holdfast.stores.sql import looking, outcomes, schema, session_calls, sweeping, transactions
+from holdfast.stores.sql import (
+    endings,
+    looking,
+    migration,
+    outcomes,
+    schema,
+    session_calls,
+    sweeping,
+    transactions,
+)
 from holdfast.stores.sql.store import SqlStore
 
 if TYPE_CHECKING:
@@ -39,6 +48,7 @@ def postgres(postgres_url: str) -> Iterator[Engine]:
     engine = create_engine(postgres_url, isolation_level="READ COMMITTED")
     with engine.begin() as connection:
         schema.create(connection)
+        migration.add_records(connection)
     yield engine
     engine.dispose()
 
@@ -216,13 +226,14 @@ def test_nothing_grows_with_the_number_of_locks(
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
         schema.create(connection)
+        migration.add_records(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         session_calls.open_session(connection, OTHER, 3_600_000, None)
         assert isinstance(transactions.acquire(connection, ask(HOLDER, 1, "held"), True), Granted)
         for number in range(1, 21):
             granted = transactions.acquire(connection, ask(OTHER, number, f"k{number}"), True)
             assert isinstance(granted, Granted)
-            transactions.release(connection, OTHER, granted.token)
+            endings.release(connection, OTHER, granted.token)
         long_ago = schema.now_ms() - 2 * 3_600_000
         connection.execute(
             update(schema.sessions)
@@ -244,12 +255,13 @@ def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
         schema.create(connection)
+        migration.add_records(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):
             one = Ask(HOLDER, number, ("k",), 0, number - 1, None, None)
             granted = transactions.acquire(connection, one, True)
             assert isinstance(granted, Granted)
-            transactions.release(connection, HOLDER, granted.token)
+            endings.release(connection, HOLDER, granted.token)
         kept = connection.execute(select(func.count()).select_from(schema.requests)).scalar()
         assert kept is not None
         assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_EVERY + 1

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
+import secrets
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 import pytest
+from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.fencing import Stale
@@ -42,21 +45,98 @@ def kept(request: pytest.FixtureRequest, release: Path, tmp_path: Path) -> Calla
     return restored
 
 
-async def test_locks_that_were_held_are_held(kept: Callable[[str], str]) -> None:
-    """With their tokens and their waiters; what was released is known; the next fence is above all of them, and still a small
-    number."""
-    async with holdfast.connect(kept("store")) as client:
+def execute(url: str, statement: str) -> list[tuple[Any, ...]]:
+    with create_engine(url, poolclass=NullPool).begin() as connection:
+        result = connection.exec_driver_sql(statement)
+        return [tuple(each) for each in result] if result.returns_rows else []
+
+
+async def charge() -> int:
+    """Return a different receipt for each run."""
+    return holdfast.current_grant().fence
+
+
+async def test_locks_that_were_held_are_held(kept: Callable[[str], str], release: Path) -> None:
+    """Tokens, waiters and released holds are kept. The next fence is above them all; small fences stay small."""
+    url = kept("store")
+    tokens = dict(execute(url, "SELECT key, token FROM holdfast_locks"))
+    async with holdfast.connect(url) as client:
         page = await client.list_locks()
         assert {each.key: [hold.token for hold in each.holders] for each in page.locks} == {
-            "held": [6],
-            "held/a": [7],
-            "held/b": [7],
+            key: [tokens[key]] for key in ("held", "held/a", "held/b")
         }
         assert [each.queue_length for each in page.locks] == [0, 1, 0]
         assert not await client.acquire_lock("held")
         async with client.lock("often") as grant:
-            assert grant.fence == 8
-            assert grant.previous == holdfast.Previous(5, "released")
+            assert grant.fence > max(tokens.values())
+            assert (grant.fence == 8) == (release.name == "first")
+            assert grant.previous == holdfast.Previous(tokens["often"], "released")
+
+
+async def test_concurrent_clients_migrate_the_store(kept: Callable[[str], str]) -> None:
+    """They share one result. The version and the values of `ended` remain those that earlier releases accept."""
+    url = kept("store")
+
+    async def collect() -> int:
+        async with holdfast.connect(url, timeout=60.0) as client:
+            async with client.lock("failed", wait=60.0) as grant:
+                grant.mark_failed()
+            return await client.once("often")(charge)()
+
+    assert len(set(await asyncio.gather(*(collect() for _ in range(4))))) == 1
+    assert execute(url, "SELECT version FROM holdfast_store") == [(1,)]
+    assert set(execute(url, "SELECT ended FROM holdfast_locks")) == {(None,), ("released",)}
+
+
+async def test_earlier_releases_cannot_erase_a_record(kept: Callable[[str], str]) -> None:
+    """They know nothing of records, so they may take these keys and sweep their rows."""
+    url = kept("store")
+
+    async def fail() -> None:
+        raise ConnectionError
+
+    async with holdfast.connect(url) as client:
+        collect, failing = client.once("paid")(charge), client.once("unknown")(fail)
+        receipt = await collect()
+        with pytest.raises(ConnectionError):
+            await failing()
+        for statement in (
+            "UPDATE holdfast_locks SET token = token + 1000, session = 'a-session-that-is-kept', ended = NULL",
+            "DELETE FROM holdfast_locks",
+        ):
+            execute(url, statement)
+            assert await collect() == receipt
+            with pytest.raises(holdfast.InDoubt):
+                await failing()
+
+
+@pytest.mark.parametrize("kept", ["postgresql"], indirect=True)
+async def test_a_role_without_ddl_rights_keeps_its_locks(kept: Callable[[str], str]) -> None:
+    """It gets `once` without a restart when the owner has connected, and never keeps records in a schema of its own."""
+    url, role = kept("store"), f"Worker-{secrets.token_hex(4)}"
+    execute(
+        url,
+        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; CREATE SCHEMA AUTHORIZATION "{role}";
+        REVOKE CREATE ON SCHEMA public FROM PUBLIC; GRANT USAGE ON SCHEMA public TO "{role}";
+        GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO "{role}";
+        GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA public TO "{role}";""",
+    )
+    restricted = make_url(url).set(username=role, password="test")  # noqa: S106 - of this test's role
+    try:
+        async with holdfast.connect(restricted.render_as_string(hide_password=False)) as worker:
+            async with worker.lock("often") as failed:
+                failed.mark_failed()
+            async with worker.lock("often") as grant:
+                assert grant.previous == holdfast.Previous(failed.token, "released", failed=True)
+            assert not (await worker.read_lock("often")).holders
+            with pytest.raises(holdfast.Unsuitable, match="holdfast_records"):
+                await worker.once("paid")(charge)()
+            async with holdfast.connect(url) as owner:
+                receipt = await owner.once("paid")(charge)()
+            assert await worker.once("paid")(charge)() == receipt
+            assert await worker.once("next")(charge)() > receipt
+    finally:
+        execute(url, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
 def test_a_ledger_is_whole_and_refuses_what_it_refused(kept: Callable[[str], str]) -> None:

@@ -13,10 +13,20 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
-from holdfast.results.locks import Previous
+import msgspec
+
+from holdfast.protocol.views import closure_view
+from holdfast.table import refusals
 from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast.results.locks import Previous
+    from holdfast.table.operations import Attempt
+    from holdfast.table.outcomes import ClosedBy, ClosedView
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """Outcomes of one session that are not acknowledged. The client has a handful, and opens a new session long before this limit."""
@@ -110,6 +120,26 @@ def held(holders: list[HolderView], queue_length: int) -> Refusal:
     )
 
 
+def closed_key(closure: ClosedView) -> Refusal:
+    """Refuse a key that is done or in doubt, in the words of the lock table."""
+    refused = refusals.closed(closure)
+    view = msgspec.to_builtins(closure_view(closure))
+    return Refusal(Code(refused.code), refused.detail, closed=view)
+
+
+def payload_mismatch() -> Refusal:
+    """Refuse an attempt whose key has a record with another digest."""
+    return Refusal(Code.PAYLOAD_MISMATCH, refusals.payload_mismatch().detail)
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """The result of finished work, and how long to keep it."""
+
+    result: str
+    retain_ms: int
+
+
 @dataclass(frozen=True, slots=True)
 class Ask:
     """An acquire. Integers in milliseconds, as everywhere in the ports of stores."""
@@ -121,11 +151,13 @@ class Ask:
     settled: int
     owner: str | None
     context: str | None
+    attempt: Attempt | None = None
 
     @property
     def fingerprint(self) -> str:
         """The body without `wait_ms` and `settled`, which may differ from one ask to the next."""
-        body = json.dumps([self.keys, self.owner, self.context], ensure_ascii=False)
+        attempt = () if self.attempt is None else (self.attempt.digest, self.attempt.recover)
+        body = json.dumps([self.keys, self.owner, self.context, *attempt], ensure_ascii=False)
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
 
 
@@ -138,6 +170,8 @@ class Granted:
     remaining_ms: int
     previous: tuple[Previous | None, ...]
     previous_horizon: int
+    recovering: int | None = None
+    """The token of the attempt that left the key in doubt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +198,8 @@ class LockView:
     holder: HolderView | None
     waiters: list[WaiterView] = field(default_factory=list)
     queue_length: int = 0
+    closed: ClosedView | None = None
+    previous: Previous | None = None
 
 
 class Store(Protocol):
@@ -187,8 +223,8 @@ class Store(Protocol):
         """Decided at once, or after up to `wait_ms` in the queue. A repeat attaches to the waiter, or gets the same outcome."""
         ...
 
-    async def release(self, session: str, token: int) -> None:
-        """End a hold. Idempotent."""
+    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
+        """End a hold, with the `outcome` of the API if one is given. Idempotent."""
         ...
 
     async def cancel(self, session: str, request_id: int) -> int | None:
@@ -212,11 +248,27 @@ class Store(Protocol):
         ...
 
 
+@runtime_checkable
+class RecordStore(Protocol):
+    """The further calls of a store that keeps attempts and done records. Only such a store gets an `Ask` with an attempt."""
+
+    async def complete(
+        self, session: str, token: int, done: Done, keys: Sequence[str] | None
+    ) -> int:
+        """End a hold and close `keys` (default: the attempt's key, or else all). Return the retention left. Idempotent."""
+        ...
+
+    async def resolve(self, key: str, token: int, done: Done | None) -> bool:
+        """Reopen a key or mark it done. Return whether the hold `token` had left anything to resolve."""
+        ...
+
+    async def closures(
+        self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+    ) -> list[ClosedView]:
+        """Return up to `limit` closed keys, sorted by key."""
+        ...
+
+
 def session_ref(session: str) -> str:
     """What others see of a session."""
     return hashlib.blake2b(session.encode(), digest_size=8, person=b"holdfast").hexdigest()
-
-
-def previous_of(token: int | None, ended: str | None) -> Previous | None:
-    """The last hold of a key, if one is remembered."""
-    return Previous(int(token), ended) if token and ended else None

@@ -83,7 +83,10 @@ class Calls(Ordered):
     """What can be done besides taking and giving back an exclusive lock."""
 
     LOCKS = "locks"  # nothing
-    ALL = "all"  # shared locks and semaphores, complete and checkpoints, on_unclean, watching, history, force
+    ONCE = "once"  # once, complete, resolve, closures
+    ALL = (
+        "all"  # also shared locks and semaphores, checkpoints, on_unclean, watching, history, force
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +171,7 @@ MEMORY_WITH_FILE: Final = Capabilities(
         "durability": "Locks end with the process. A second process that opens the file is refused.",
     },
 )
+_SQL_RECORDS: Final = "Attempts and done records are rows of the table `holdfast_records`."
 SQLITE: Final = Capabilities(
     store="sqlite",
     fencing=Fencing.GLOBAL,
@@ -177,10 +181,11 @@ SQLITE: Final = Capabilities(
     clock=LeaseClock.WALL,
     several_keys=SeveralKeys.ALL_OR_NONE,
     waiting=Waiting.POLLING,
-    calls=Calls.LOCKS,
+    calls=Calls.ONCE,
     notes={
         "fencing": "Tokens follow the clock, so they rise even if the file is removed or replaced by an older copy. In a "
         "file of an earlier release they continue by one; `fence_floor` raises them.",
+        "calls": _SQL_RECORDS + " They are lost with the file.",
         "durability": "Processes of one machine share the file. A file with several paths (mounted by itself, hard-linked, on a "
         "network drive) is refused. If the file is removed, holders learn it at the next renewal.",
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",
@@ -195,8 +200,9 @@ POSTGRESQL: Final = Capabilities(
     clock=LeaseClock.WALL,
     several_keys=SeveralKeys.ALL_OR_NONE,
     waiting=Waiting.PUSHED,
-    calls=Calls.LOCKS,
+    calls=Calls.ONCE,
     notes={
+        "calls": _SQL_RECORDS + " A failover to an asynchronous standby can lose the newest ones.",
         "durability": "Needs `synchronous_commit`, which is on by default.",
         "fencing": "After a restart or a failover tokens continue above those that may be lost, up to 100,000 grants.",
         "failover": "An asynchronous standby that is promoted may lack the last grants. Their holders learn it at the next "
@@ -337,7 +343,25 @@ def as_markdown() -> str:
             for name, note in each.notes.items()
         ),
     ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + _ONCE_IN_SQL
+
+
+_ONCE_IN_SQL: Final = """
+## `once` on SQLite and PostgreSQL
+
+| topic | behaviour |
+| --- | --- |
+| room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the body runs. \
+If the disk fills while the body runs, the key is left in doubt. |
+| retention | Measured by the database's wall clock. Each `complete` deletes a few expired records. A key in doubt never expires. |
+| `resolve` | There is no history. The client logs the operator and the reason at level INFO. |
+| migration | The first client adds `holdfast_records` and changes no other table. \
+On PostgreSQL it gets the schema and the grants of `holdfast_locks`. |
+| a role without DDL rights | Plain locks work. `once` raises `Unsuitable` until a role that may create tables \
+has connected, for example with `holdfast ls`. No restart is needed. |
+| clients without access to the records | Earlier releases, and roles without rights to the table, share the locks and cannot damage a record. \
+They are granted keys that are done or in doubt. |
+"""
 
 
 _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
@@ -373,7 +397,8 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     "waiting": ("`polling`: a waiter polls", "`pushed`: the store notifies a waiter"),
     "calls": (
         "`locks`: exclusive locks, of one key or several",
-        "`all`: also shared locks and semaphores, `complete` and checkpoints, `on_unclean`, watching, observing elections, "
+        "`once`: also `once`, `complete`, `resolve` and `closures`",
+        "`all`: also shared locks and semaphores, checkpoints, `on_unclean`, watching, observing elections, "
         "history, and the calls for operators",
     ),
 }

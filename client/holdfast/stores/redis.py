@@ -199,7 +199,9 @@ class RedisStore:
                 ends_at = self._clock.now() + left_ms / MS_PER_SECOND
                 return Queued(number, left_ms, found.get("blocked"))
             previous = tuple(
-                None if each is None else Previous(int(each["token"]), each["ended"])
+                None
+                if each is None
+                else Previous(int(each["token"]), each["ended"], failed="failed" in each)
                 for each in found["previous"]
             )
             left, horizon = int(found["left"]), int(found["horizon"])
@@ -211,9 +213,9 @@ class RedisStore:
         self._granted.add(ask.session, ask.request_id, granted)
         return granted
 
-    async def release(self, session: str, token: int) -> None:
+    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         self._granted.released(session, token)
-        await self._call("release", session, token)
+        await self._call("release", session, token, outcome or "")
 
     async def cancel(self, session: str, request_id: int) -> int | None:
         self._granted.cancelled(session, request_id)

@@ -177,7 +177,7 @@ for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 
 end
 -- Who holds a key now (token, session, owner, milliseconds left), or nil; and its row.
 local function holder(key)
-  local k = call('HMGET', P .. 'k:' .. key, 'token', 'session', 'owner', 'ended')
+  local k = call('HMGET', P .. 'k:' .. key, 'token', 'session', 'owner', 'ended', 'failed')
   local left = k[1] and k[4] == '' and left_of(k[2])
   if not left then return nil, k end
   return {{token = k[1], session = k[2], owner = k[3] ~= '' and k[3] or nil, left = left}}, k

@@ -12,7 +12,9 @@ Keys of the database, all under one prefix with one hash tag (`P`):
     r:<session>          hash: request id -> what became of it (JSON)
     es:<session>         how an ended session ended
     es                   sorted set: ended session -> the instant when it may be forgotten, an hour later
-    k:<key>              hash: token, session, owner, ended (empty while it lasts)
+    k:<key>              hash: token, session, owner, ended (empty while it lasts); failed: the token of the last hold that failed;
+                         before: a failed or expired hold (JSON), with the token of the grant that replaced it. Both name a
+                         token because earlier releases do not clear them
     q:<key>              sorted set: numbers of its waiters, in order
     w:<number>           hash: session, request, keys (JSON), owner, deadline
     inuse                sorted set, by name: keys that are held or waited for
@@ -181,6 +183,10 @@ if free then
     local last, ended = rows[i][1], rows[i][4]
     -- Empty, and nobody holds it: its session has ended by now, or is lost.
     previous[i] = last and {{token = last, ended = ended ~= '' and ended or 'expired'}} or cjson.null
+    if last and rows[i][5] == last then previous[i].failed = true end
+    if last and (previous[i].failed or previous[i].ended == 'expired') then
+      call('HSET', P .. 'k:' .. key, 'before', cjson.encode({{token, last, previous[i].ended}}))
+    end
     call('HSET', P .. 'k:' .. key, 'token', token, 'session', sid, 'owner', owner, 'ended', '')
     call('ZREM', P .. 'ended', key)
     call('ZADD', P .. 'inuse', 0, key)
@@ -226,8 +232,20 @@ return cjson.encode({{waiting = true, number = tonumber(number), wait_left = dea
 """
 
 _RELEASE_FUNCTION: Final = f"""
-local function release(sid, token)
+local function store_outcome(key, token, outcome)
+  local k = call('HMGET', P .. 'k:' .. key, 'token', 'before')
+  if k[1] ~= token then return end
+  if outcome == 'failed' or outcome == 'unclean' then
+    call('HSET', P .. 'k:' .. key, 'failed', token)
+  elseif outcome == 'unused' and k[2] then
+    local before = cjson.decode(k[2])
+    if before[1] == token then call('HSET', P .. 'k:' .. key, 'token', before[2], 'ended', before[3]) end
+  end
+end
+local function release(sid, token, outcome)
+  local held = outcome ~= '' and cjson.decode(call('HGET', P .. 'sh:' .. sid, token)) or {{}}
   local keys = end_hold(sid, token, 'released')
+  for _, key in ipairs(held) do store_outcome(key, token, outcome) end
   call('ZADD', P .. 'sr:' .. sid, token, token)
   call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, 0, -{RELEASES_REMEMBERED + 1})
   wake(keys)
@@ -240,7 +258,7 @@ _RELEASE: Final = (
 local sid, token = ARGV[1], ARGV[2]
 if not left_of(sid) then return gone(sid) end
 if call('HEXISTS', P .. 'sh:' .. sid, token) == 1 then
-  release(sid, token)
+  release(sid, token, ARGV[3] or '')
 elseif not call('ZSCORE', P .. 'sr:' .. sid, token) then
   return problem('not_held', 'this session holds nothing under this token')
 end
@@ -262,7 +280,7 @@ if not request then
 elseif request.state == 'waiting' then
   wake(drop_waiter(text(request.number), 'wait_timeout', 'cancelled by its client') or {})
 elseif request.state == 'granted' and call('HEXISTS', P .. 'sh:' .. sid, text(request.token)) == 1 then
-  release(sid, text(request.token))
+  release(sid, text(request.token), 'unused')
   return cjson.encode({released = request.token})
 end
 return '{}'

@@ -3,13 +3,14 @@
 Rules:
 * `holdfast.protocol` checks bodies and builds responses. A body becomes an operation of the lock table, which goes to the typed
   port of the store (`base.Store`).
-* A store has exclusive locks only. A call that needs more is refused as `Unsuitable` before anything is sent, so before the body
-  of a lock runs.
+* A store has exclusive locks, and perhaps attempts and done records (`base.RecordStore`). A call that needs more is refused as
+  `Unsuitable` before anything is sent, so before the body of a lock runs.
 It knows no store.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
@@ -22,8 +23,9 @@ from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS, as_body
 from holdfast.protocol.problems import Problem, bad_request
+from holdfast.protocol.views import closure_view, previous_view
 from holdfast.results import locks as views
-from holdfast.stores.base import Ask, Refusal, Store
+from holdfast.stores.base import Ask, Done, RecordStore, Refusal, Store
 from holdfast.table import (
     PLAIN,
     Acquire,
@@ -46,21 +48,21 @@ from holdfast.table import (
     RenewSession,
     SessionOpened,
 )
+from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
+from holdfast.table.outcomes import Completed, Resolved
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from holdfast.connection.http import Request
     from holdfast.runtime.clock import Clock
     from holdfast.stores.base import HolderView, LockView
 
+log = logging.getLogger("holdfast")
+
 LIMITS: Final = Limits()
 
-LACKING: Final[Mapping[type[Operation], str]] = {
-    Complete: "keeps no results: nothing was recorded, and the lock is still held",
-    Checkpoint: "keeps no checkpoints: nothing was recorded, and the lock is still held",
-}
-OTHERWISE: Final = "has exclusive locks and nothing else"
+STILL_HELD: Final = "nothing was recorded, and the lock is still held"
+OTHERWISE: Final = "has exclusive locks, but no history, explanations or forced release"
+WHO_HAS_RECORDS: Final = "Use SQLite, PostgreSQL, a cluster or memory://; require='calls=once' checks this when connecting"
 WHO_HAS_IT: Final = "A cluster and memory:// do it all; with require='calls=all' connecting to any other store is refused"
 
 
@@ -69,6 +71,7 @@ class StoreTransport:
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
+        self._records = store if isinstance(store, RecordStore) else None
         self._clock = clock
         self._is_closed = False
 
@@ -103,6 +106,8 @@ class StoreTransport:
             return call.status, msgspec.to_builtins(call.answer(outcome))
         if request.path == f"{wire.API_PREFIX}/locks/read":
             return 200, await self._read(as_body(body, bodies.ReadBody))
+        if request.path == f"{wire.API_PREFIX}/closed/read":
+            return 200, await self._read_closed(as_body(body, bodies.ClosedReadBody))
         if request.path == f"{wire.API_PREFIX}/cluster":
             return 200, cluster_body(store.name, await store.time_ms())
         self._lack(OTHERWISE)
@@ -128,19 +133,55 @@ class StoreTransport:
                     granted.remaining_ms,
                     tuple(map(_previous, granted.previous)),
                     granted.previous_horizon,
+                    recovering=granted.recovering,
                 )
             case Release(session, token):
-                await store.release(session, token)
+                outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
+                await store.release(session, token, outcome)
                 return Released(token)
             case Cancel(session, int(request_id)):
                 return Cancelled(await store.cancel(session, request_id))
             case Cancel():
                 raise _no_number()
-        self._lack(LACKING.get(type(operation), OTHERWISE))
+            case Complete():
+                return await self._complete(operation)
+            case Resolve():
+                return await self._resolve(operation)
+            case Checkpoint():
+                self._lack(f"keeps no checkpoints: {STILL_HELD}")
+        self._lack(OTHERWISE)
+
+    async def _complete(self, operation: Complete) -> Completed:
+        store = self._record_store(STILL_HELD)
+        keys = operation.keys if isinstance(operation, CompleteKeys) else None
+        done = Done(operation.result, operation.retain_ms)
+        remaining_ms = await store.complete(operation.session, operation.token, done, keys)
+        return Completed(operation.token, remaining_ms)
+
+    async def _resolve(self, operation: Resolve) -> Resolved:
+        store = self._record_store("there is nothing to resolve")
+        done = None
+        if isinstance(operation, ResolveDone):
+            done = Done(operation.result, operation.retain_ms)
+        is_resolved = await store.resolve(operation.key, operation.token, done)
+        if is_resolved:  # a store has no history that could keep the operator and the reason
+            log.info(
+                "%s resolved the hold with token %d as %s: %s",
+                operation.operator,
+                operation.token,
+                "not done" if done is None else "done",
+                operation.reason,
+            )
+        return Resolved(is_resolved)
 
     def _ask(self, operation: Acquire) -> Ask:
-        if operation.terms is not PLAIN:
-            self._lack(f"{OTHERWISE}: neither shared ones and semaphores, nor on_unclean")
+        terms = operation.terms
+        if terms.attempt is not None:
+            self._record_store("it cannot run `once`, and no attempt was started")
+        if terms is not PLAIN and msgspec.structs.replace(terms, attempt=None) != PLAIN:
+            self._lack(
+                "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
+            )
         if not isinstance(operation.request_id, int):
             raise _no_number()
         return Ask(
@@ -151,6 +192,7 @@ class StoreTransport:
             settled=-1 if operation.settled is None else operation.settled,
             owner=operation.owner,
             context=operation.context,
+            attempt=terms.attempt,
         )
 
     async def _read(self, body: bodies.ReadBody) -> dict[str, Any]:
@@ -163,6 +205,23 @@ class StoreTransport:
             "locks": [_state(each) for each in page],
             "next": page[-1].key if len(found) > read.limit else None,
         }
+
+    async def _read_closed(self, body: bodies.ClosedReadBody) -> dict[str, Any]:
+        store = self._record_store("it has no closed keys to list")
+        read = requests.read_closed(body, wire.LIST_LIMIT_MAX)
+        found = await store.closures(read.prefix, read.by, read.after, read.limit + 1)
+        page = found[: read.limit]
+        return {
+            "closed": msgspec.to_builtins([closure_view(each) for each in page]),
+            "next": page[-1].key if len(found) > read.limit else None,
+        }
+
+    def _record_store(self, consequence: str) -> RecordStore:
+        if self._records is None:
+            raise Unsuitable(
+                f"{self._store.name} keeps no results: {consequence}. {WHO_HAS_RECORDS}."
+            )
+        return self._records
 
     def _lack(self, what: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {what}. {WHO_HAS_IT}.")
@@ -206,11 +265,16 @@ def _state(lock: LockView) -> dict[str, Any]:
         "holders": [] if lock.holder is None else [_holder(lock.holder)],
         "waiters": waiters,
         "queue_length": lock.queue_length,
+        "closed": None if lock.closed is None else msgspec.to_builtins(closure_view(lock.closed)),
+        "previous": msgspec.to_builtins(previous_view(_previous(lock.previous))),
     }
 
 
 def _previous(told: views.Previous | None) -> Previous | None:
-    return None if told is None else Previous(told.token, cast("Ended", told.ended))
+    if told is None:
+        return None
+    ended = cast("Ended", told.ended)
+    return Previous(told.token, ended, resolved=told.resolved, failed=told.failed)
 
 
 def _no_session() -> NoReturn:

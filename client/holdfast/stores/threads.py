@@ -41,6 +41,10 @@ class Threads:
 
     async def run(self, work: Callable[[], T]) -> T:
         """What comes of `work`. Raises what it raises; `Refusal` when the line is full; `ClientClosed`."""
+        return await self.submit(work)
+
+    def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue `work` and return its future. Raises `Refusal` if the queue is full, and `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         if self._started < self._count:
@@ -54,7 +58,7 @@ class Threads:
             self._line.put_nowait((work, done))
         except queue.Full:
             raise overloaded(f"{LINE_MAX} calls of this client are waiting for the store") from None
-        return await done
+        return done
 
     def close(self) -> None:
         """The threads end after what is in the line. Does not wait for them."""

@@ -1,7 +1,8 @@
 """Locks as rows of a SQL database: PostgreSQL, or a SQLite file. Needs SQLAlchemy; only this package imports it.
 
-`schema.py` has the tables. `transactions.py` (acquire, release) and `session_calls.py` say what each call does inside one short
-transaction, `store.py` what an error means, `listener.py` and `notify.py` how PostgreSQL wakes a waiter. `engines.py` (connections)
-and `files.py` (the file of a SQLite database) serve the ledger, too. Nothing is imported here, so that asking for one of them costs
-only that one.
+* `schema.py` has the tables, and `migration.py` adds the one for attempts and done records.
+* `transactions.py` (acquire, cancel), `endings.py` (release, complete, resolve) and `session_calls.py` implement each call as one
+  short transaction, on the rows of `key_rows.py`, `records.py` and `outcomes.py`.
+* `store.py` runs the transactions and classifies their errors. `listener.py` and `notify.py` wake waiters on PostgreSQL.
+* `engines.py` (connections) and `files.py` (the file of a SQLite database) also serve the ledger, so nothing is imported here.
 """

@@ -127,7 +127,12 @@ def _prepare_sqlite(lock_ms: int, connection: DBAPIConnection, _entry: object) -
     # First, because the next line can meet a busy file.
     cursor.execute(f"PRAGMA busy_timeout = {lock_ms}")
     # Without fullfsync, a commit on macOS stops in the drive's cache. Other systems ignore it.
-    for pragma in ("fullfsync = ON", "journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
+    for pragma in (
+        "fullfsync = ON",
+        "journal_mode = WAL",
+        "synchronous = FULL",
+        "foreign_keys = ON",
+    ):
         cursor.execute(f"PRAGMA {pragma}")
     cursor.close()
 

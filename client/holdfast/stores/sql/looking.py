@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from sqlalchemy import func, select, union
+from sqlalchemy import and_, func, select, union
 
 from holdfast.stores.base import WAITERS_SHOWN_MAX, HolderView, LockView, WaiterView, session_ref
+from holdfast.stores.sql import key_rows, records
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
 from holdfast.stores.sql.statements import is_alive
 
@@ -19,22 +20,28 @@ if TYPE_CHECKING:
 
 def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
     """What is known about these keys, in their order."""
-    holding = connection.execute(
-        select(
-            locks.c.key,
-            locks.c.token,
-            locks.c.session,
-            locks.c.owner,
-            (sessions.c.deadline_ms - now_ms()).label("left_ms"),
-        )
-        .join(sessions, sessions.c.id == locks.c.session)
-        .where(locks.c.key.in_(keys), locks.c.ended.is_(None), is_alive())
-    )
+    lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), is_alive())
+    rows = connection.execute(
+        select(locks, (sessions.c.deadline_ms - now_ms()).label("left_ms"))
+        .outerjoin(sessions, lasts)
+        .where(locks.c.key.in_(keys))
+    ).all()
     holders = {
         each.key: HolderView(
             int(each.token), session_ref(each.session), each.owner, int(each.left_ms)
         )
-        for each in holding
+        for each in rows
+        if each.left_ms is not None
+    }
+    previous = {
+        each.key: key_rows.last_hold(each.token, each.ended, each.session)
+        for each in rows
+        if each.left_ms is None
+    }
+    closed = {
+        key: records.closure_of(each)
+        for key, each in records.read(connection, keys).items()
+        if not each.is_held
     }
     waiters: dict[str, list[WaiterView]] = {key: [] for key in keys}
     waiting = connection.execute(
@@ -55,7 +62,14 @@ def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
         )
         waiters[each.key].append(view)
     return [
-        LockView(key, holders.get(key), waiters[key][:WAITERS_SHOWN_MAX], len(waiters[key]))
+        LockView(
+            key,
+            holders.get(key),
+            waiters[key][:WAITERS_SHOWN_MAX],
+            len(waiters[key]),
+            closed.get(key),
+            previous.get(key),
+        )
         for key in keys
     ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import func, select
+from sqlalchemy import bindparam, func, select
 
 from holdfast.stores.sql.schema import now_ms, queue, sessions
 from holdfast.stores.sql.statements import is_alive
@@ -17,17 +17,29 @@ if TYPE_CHECKING:
 CHANNEL: Final = "holdfast"
 """NOTIFY's; the message is the number of a waiter."""
 
+_WAITERS: Final = (
+    select(queue.c.number)
+    .join(sessions, sessions.c.id == queue.c.session)
+    .where(
+        queue.c.key.in_(bindparam("some_keys", expanding=True)),
+        queue.c.deadline_ms > now_ms(),
+        is_alive(),
+    )
+)
+_HEADS: Final = _WAITERS.with_only_columns(func.min(queue.c.number).label("number")).group_by(
+    queue.c.key
+)
+_NOTIFY_HEADS: Final = select(func.pg_notify(CHANNEL, func.concat(_HEADS.subquery().c.number)))
+_NOTIFY_ALL: Final = select(func.pg_notify(CHANNEL, func.concat(_WAITERS.subquery().c.number)))
+
 
 def wake(connection: Connection, keys: Iterable[str]) -> None:
-    """Tell the first waiters of these keys, when this transaction is committed. Without NOTIFY they look by themselves."""
-    names = list(keys)
-    if connection.dialect.name != "postgresql" or not names:
-        return
-    heads = (
-        select(func.min(queue.c.number).label("number"))
-        .join(sessions, sessions.c.id == queue.c.session)
-        .where(queue.c.key.in_(names), queue.c.deadline_ms > now_ms(), is_alive())
-        .group_by(queue.c.key)
-        .subquery()
-    )
-    connection.execute(select(func.pg_notify(CHANNEL, func.concat(heads.c.number))))
+    """Notify the first waiter of each key when this transaction commits. On SQLite waiters poll instead."""
+    if connection.dialect.name == "postgresql" and (names := list(keys)):
+        connection.execute(_NOTIFY_HEADS, {"some_keys": names})
+
+
+def wake_all(connection: Connection, keys: Iterable[str]) -> None:
+    """Notify every waiter of the keys, because a changed record may refuse any of them."""
+    if connection.dialect.name == "postgresql":
+        connection.execute(_NOTIFY_ALL, {"some_keys": list(keys)})

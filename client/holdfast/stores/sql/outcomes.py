@@ -9,8 +9,9 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import delete, insert, select, update
+from sqlalchemy import and_, bindparam, delete, insert, select, update
 
+from holdfast.results.locks import Previous
 from holdfast.stores.base import (
     OTHER_BODY,
     REQUESTS_REMEMBERED_MAX,
@@ -20,7 +21,6 @@ from holdfast.stores.base import (
     HolderView,
     Refusal,
     not_held,
-    previous_of,
     request_conflict,
     too_many_requests,
 )
@@ -37,6 +37,13 @@ SETTLE_EVERY: Final = 16
 SETTLED_KEPT: Final = 100
 """Outcomes that stay although they are settled, so that a repeated release is answered as the first one was."""
 
+_INSERT: Final = insert(requests)
+_OF_HOLD: Final = and_(
+    requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
+)
+_READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(_OF_HOLD)
+_MARK_COMPLETED: Final = update(requests).where(_OF_HOLD).values(state="done")
+
 
 def known(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """The session, if it is alive, and the request if it was seen."""
@@ -52,6 +59,8 @@ def repeat(connection: Connection, ask: Ask, known: Row[Any]) -> Granted | None:
         raise _refusal_in(known.outcome)
     if known.state == "waiting":
         return None
+    if known.state == "done":
+        raise not_held("completed")
     if known.state != "granted":  # it was settled, and forgotten, a moment ago
         raise request_conflict(SETTLED)
     lasting = select(locks.c.key).where(
@@ -64,9 +73,48 @@ def repeat(connection: Connection, ask: Ask, known: Row[Any]) -> Granted | None:
         token=int(known.token),
         keys=ask.keys,
         remaining_ms=int(known.deadline_ms - known.now),
-        previous=tuple(previous_of(*each) for each in outcome["previous"]),
+        previous=tuple(_previous_in(*each) for each in outcome["previous"]),
         previous_horizon=outcome["horizon"],
+        recovering=outcome.get("recovering"),
     )
+
+
+def text_of_grant(granted: Granted) -> str:
+    """Encode the parts of a grant that a repeat cannot read from the tables."""
+    previous = [
+        (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
+        for each in granted.previous
+    ]
+    horizon, recovering = granted.previous_horizon, granted.recovering
+    return json.dumps({"previous": previous, "horizon": horizon, "recovering": recovering})
+
+
+def _previous_in(
+    token: int | None, ended: str | None, resolved: bool = False, failed: bool = False
+) -> Previous | None:
+    return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
+
+
+def previous_at_grant(connection: Connection, session: str, token: int) -> dict[str, Previous]:
+    """Return the last holds that a grant replaced, by key, if its request is still stored."""
+    request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
+    if request is None:
+        return {}
+    stored = zip(json.loads(request.names), json.loads(request.outcome)["previous"], strict=True)
+    return {key: hold for key, each in stored if (hold := _previous_in(*each)) is not None}
+
+
+def mark_completed(connection: Connection, session: str, token: int) -> None:
+    """Note that a hold was completed, for repeats that arrive after its done record is gone."""
+    connection.execute(_MARK_COMPLETED, {"a_session": session, "a_token": token})
+
+
+def how_ended(connection: Connection, session: str, token: int) -> str | None:
+    """Return how a live session ended a hold that it no longer has, or None if no such grant is stored."""
+    request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
+    if request is None:
+        return None
+    return "completed" if request.state == "done" else "released"
 
 
 def settle(connection: Connection, ask: Ask) -> None:
@@ -96,7 +144,7 @@ def remember(connection: Connection, ask: Ask, state: str, **values: Any) -> Non
         "names": json.dumps(ask.keys, ensure_ascii=False),
         "state": state,
     }
-    connection.execute(insert(requests).values(**row, **values))
+    connection.execute(_INSERT, row | values)
 
 
 def update_kept(connection: Connection, ask: Ask, **values: Any) -> None:
@@ -113,7 +161,7 @@ def text_of(refusal: Refusal) -> str:
     kept = {"code": refusal.code.value, "detail": refusal.detail, **refusal.extra}
     if refusal.holders:
         kept["holders"] = [asdict(each) for each in refusal.holders]
-    return json.dumps(kept, ensure_ascii=False)
+    return json.dumps(kept)
 
 
 def _refusal_in(text: str) -> Refusal:

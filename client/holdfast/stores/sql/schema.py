@@ -14,6 +14,7 @@ from sqlalchemy import (
     Column,
     Index,
     Integer,
+    LargeBinary,
     MetaData,
     Sequence,
     String,
@@ -80,7 +81,8 @@ locks = Table(
     Column("owner", Text),
     Column("ended", String(8)),
 )
-"""The last hold of each key. `ended` null: it lasts as long as its session; `never`: there was none, only a row to be locked."""
+"""The last hold of each key. `ended` null: it lasts as long as its session; `never`: there was none, only a row to be locked.
+After the end, `session` may hold details instead of an id: see `key_rows.py`."""
 Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
 requests = Table(
@@ -95,8 +97,8 @@ requests = Table(
     Column("number", BigInteger),
     Column("outcome", Text),
 )
-"""What became of an acquire: `waiting` (with its number), `granted` (token, also when it was released since), `refused`.
-`fingerprint` null: cancelled before it came."""
+"""What became of an acquire: `waiting` (with its number), `granted` (token, also when it was released since), `done`
+(granted and completed), `refused`. `fingerprint` null: cancelled before it came."""
 
 queue = Table(
     "holdfast_queue",
@@ -111,6 +113,22 @@ queue = Table(
 """Waiters: one row for each key that one waits for. Numbers are the order of arrival."""
 Index("holdfast_queue_session", queue.c.session)
 Index("holdfast_queue_number", queue.c.number)
+
+records = Table(
+    "holdfast_records",
+    MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
+    Column("key", _KEY, primary_key=True),
+    Column("token", BigInteger, nullable=False),
+    Column("digest", Text),
+    Column("recovering", BigInteger),
+    Column("session", String(wire.SESSION_ID_CHARS_MAX)),
+    Column("result", LargeBinary),
+    Column("expires_ms", BigInteger),
+)
+"""Attempts (`expires_ms` is null) and done records. `recovering`: the token of the doubt that an attempt inherited. `session`: the
+one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL."""
+Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
+Index("holdfast_records_token", records.c.token)
 
 tokens = Sequence("holdfast_tokens", metadata=metadata, start=1)
 numbers = Sequence("holdfast_numbers", metadata=metadata, start=1)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone
+from holdfast.stores.sql.migration import has_records
 from holdfast.stores.sql.notify import wake
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
 from holdfast.stores.sql.statements import END_ALL, SESSIONS, insert_into, is_alive
@@ -72,7 +73,7 @@ def expire(connection: Connection, session: str) -> None:
 
 def close(connection: Connection, session: str) -> list[int]:
     """The tokens released."""
-    freed = connection.execute(END_ALL, {"a_session": session}).all()
+    freed = connection.execute(END_ALL[has_records(connection)], {"a_session": session}).all()
     left = connection.execute(
         delete(queue).where(queue.c.session == session).returning(queue.c.key)
     ).scalars()

@@ -16,6 +16,7 @@ from holdfast.stores.sql.schema import (
     now_ms,
     numbers,
     queue,
+    records,
     requests,
     sessions,
     store,
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 NEVER: Final = "never"
 """How the last hold of a key ended that never had one."""
+DETAIL: Final = "!"
+"""Precedes each detail of an ended hold (`key_rows.py`). A session id cannot contain it."""
 
 
 def is_alive() -> ColumnElement[bool]:
@@ -148,8 +151,11 @@ NEXT: Final[dict[tuple[str, str], Any]] = {
 """By dialect and counter: the next of one that never goes back."""
 
 
-def ending(which: ColumnElement[bool]) -> Update:
-    """`a_session`: its holds end as released, if it is alive. Their rows are locked in the order of their keys, as everywhere."""
+def ending(which: ColumnElement[bool]) -> dict[bool, Update]:
+    """`a_session`: its holds end as released, if it is alive. Their rows are locked in the order of their keys, as everywhere.
+
+    The result is indexed by `migration.has_records`. With records, an attempt that ends this way has failed.
+    """
     alive = select(1).where(sessions.c.id == bindparam("a_session"), is_alive()).exists()
     keys = (
         select(locks.c.key)
@@ -157,12 +163,15 @@ def ending(which: ColumnElement[bool]) -> Update:
         .order_by(locks.c.key)
         .with_for_update()
     )
-    return (
+    end = (
         update(locks)
         .where(locks.c.key.in_(keys), which, locks.c.ended.is_(None))
         .values(ended="released")
         .returning(locks.c.key, locks.c.token)
     )
+    is_attempt = select(1).where(records.c.token == locks.c.token).exists()
+    details = case((is_attempt, f"{DETAIL}failed"), else_=locks.c.session)
+    return {False: end, True: end.values(session=details)}
 
 
 _ITS_HOLDS: Final = locks.c.session == bindparam("a_session")
@@ -170,3 +179,18 @@ END_ALL: Final = ending(_ITS_HOLDS)
 """`a_session`."""
 END_ONE: Final = ending(and_(_ITS_HOLDS, locks.c.token == bindparam("a_token")))
 """`a_session`, `a_token`."""
+
+LOCK_HOLD: Final = (
+    select(locks.c.key)
+    .where(_ITS_HOLDS, locks.c.token == bindparam("a_token"), locks.c.ended.is_(None))
+    .order_by(locks.c.key)
+    .with_for_update()
+)
+"""`a_session`, `a_token`: locks and returns the keys of a hold that was neither ended nor taken over."""
+
+SET_LAST_HOLD: Final = (
+    update(locks)
+    .where(locks.c.key == bindparam("a_key"))
+    .values(token=bindparam("a_token"), ended=bindparam("an_end"), session=bindparam("details"))
+)
+"""`a_key`, `a_token`, `an_end`, `details`."""

@@ -29,6 +29,7 @@ from holdfast.connection.http import NoAnswer, NotSent
 from holdfast.stores.base import (
     RETRY_AFTER_MS,
     Ask,
+    Done,
     Granted,
     LockView,
     Refusal,
@@ -37,9 +38,12 @@ from holdfast.stores.base import (
 )
 from holdfast.stores.granted import GrantedHolds
 from holdfast.stores.sql import (
+    endings,
     engines,
     looking,
+    migration,
     poolers,
+    records,
     schema,
     session_calls,
     sweeping,
@@ -48,15 +52,16 @@ from holdfast.stores.sql import (
 from holdfast.stores.sql.engines import READS
 from holdfast.stores.threads import Threads
 from holdfast.stores.waiting import Queued, Wakes, decided
-from holdfast.wire import Code
+from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy import URL, Connection, Engine
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import Direct, StoreAddress
+    from holdfast.table.outcomes import ClosedBy, ClosedView
 
 log = logging.getLogger("holdfast")
 
@@ -91,6 +96,10 @@ class _Unprepared(Exception):
         self.place = place
 
 
+class _DiskFull(Refusal):
+    """The database has no room for the transaction."""
+
+
 class SqlStore:
     """One client's way to the tables."""
 
@@ -115,6 +124,7 @@ class SqlStore:
         self._place: object = None
         self._preparing = threading.Lock()
         self._granted = GrantedHolds()
+        self._swept_at = clock.now()
         self._wakes = Wakes()
         self._listener = _listener(self._engine, arguments, address.direct, self._wakes, clock)
 
@@ -153,7 +163,12 @@ class SqlStore:
                 waits = await self._read(partial(transactions.peek, ask=ask))
                 if waits is not None:
                     return waits
-            outcome = await self._run(partial(transactions.acquire, ask=ask, first=first))
+            try:
+                outcome = await self._run(partial(transactions.acquire, ask=ask, first=first))
+            except _DiskFull as full:
+                if ask.attempt is None:
+                    raise
+                raise Refusal(Code.LIMIT_REACHED, full.detail, limit="disk") from full
             if isinstance(outcome, Refusal):
                 raise outcome
             return outcome
@@ -169,9 +184,31 @@ class SqlStore:
         self._granted.add(ask.session, ask.request_id, granted)
         return granted
 
-    async def release(self, session: str, token: int) -> None:
+    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         self._granted.released(session, token)
-        await self._run(partial(transactions.release, session=session, token=token))
+        await self._run(partial(endings.release, session=session, token=token, outcome=outcome))
+
+    async def complete(
+        self, session: str, token: int, done: Done, keys: Sequence[str] | None
+    ) -> int:
+        # A worker can keep one session for months, and each of its jobs leaves a row in `holdfast_locks`.
+        if self._clock.now() - self._swept_at >= sweeping.SWEEP_EVERY_MS / MS_PER_SECOND:
+            self._swept_at = self._clock.now()
+            self._work.submit(self._sweep)
+        self._granted.released(session, token)
+        return await self._run(
+            partial(endings.complete, session=session, token=token, done=done, named=keys)
+        )
+
+    async def resolve(self, key: str, token: int, done: Done | None) -> bool:
+        return await self._run(partial(endings.resolve, key=key, token=token, done=done))
+
+    async def closures(
+        self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+    ) -> list[ClosedView]:
+        return await self._read(
+            partial(records.list_closures, prefix=prefix, by=by, after=after, limit=limit)
+        )
 
     async def cancel(self, session: str, request_id: int) -> int | None:
         self._granted.cancelled(session, request_id)
@@ -268,6 +305,7 @@ class SqlStore:
         """The tables and the counter of fences, where the store was not met before."""
         place = self._place_of(connection)
         schema.create(connection, place if isinstance(place, int) else 0, self._fence_floor)
+        migration.add_records(connection)
         return place
 
     def _transaction(
@@ -303,7 +341,7 @@ class SqlStore:
         """It took no effect."""
         if engines.is_full(error):
             full = f"the disk of {self._shown} is full: {_why(error)}"
-            return Refusal(Code.OVERLOADED, full, retry_after_ms=RETRY_AFTER_MS, lasting=True)
+            return _DiskFull(Code.OVERLOADED, full, retry_after_ms=RETRY_AFTER_MS, lasting=True)
         if _is_transient(error):
             return overloaded(_why(error))
         reason = engines.why_not_opened(self._engine.url)
@@ -312,7 +350,7 @@ class SqlStore:
     def _sweep(self) -> None:
         """A failed clean-up never fails a call."""
         try:
-            self._transaction(sweeping.sweep)
+            self._decide(sweeping.sweep)
         except (NotSent, NoAnswer, Refusal, SQLAlchemyError) as error:
             log.info("the tables were not swept: %s", error)
 

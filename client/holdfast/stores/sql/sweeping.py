@@ -7,13 +7,18 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import delete, func, or_, select, update
 
 from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
-from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions, store
+from holdfast.stores.sql.looking import clock
+from holdfast.stores.sql.migration import has_records
+from holdfast.stores.sql.records import delete_expired
+from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
 from holdfast.stores.sql.statements import is_alive
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 SWEEP_EVERY_MS: Final = 60_000
+RECORDS_PER_SWEEP: Final = 1_000
+"""Expired done records that one sweep deletes. Each `complete` also deletes a few."""
 
 
 def sweep(connection: Connection) -> None:
@@ -45,6 +50,11 @@ def sweep(connection: Connection) -> None:
         )
         .with_for_update(skip_locked=True)
     )
+    if has_records(connection):
+        delete_expired(connection, clock(connection), RECORDS_PER_SWEEP)
+        # The row of a key in doubt tells the operator how the attempt ended.
+        attempts = select(1).where(records.c.key == locks.c.key, records.c.expires_ms.is_(None))
+        forgotten = forgotten.where(~attempts.exists())
     connection.execute(delete(locks).where(locks.c.key.in_(forgotten)))
     kept = select(1).where(locks.c.session == sessions.c.id, locks.c.ended.is_(None)).exists()
     connection.execute(delete(sessions).where(sessions.c.deadline_ms < old, ~kept))

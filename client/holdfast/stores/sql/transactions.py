@@ -1,4 +1,4 @@
-"""Acquire, release and cancel: what each does inside ONE short transaction. A connection in, a decision out.
+"""Acquire and cancel: what each does inside ONE short transaction. A connection in, a decision out.
 
 How there is one holder at a time (PostgreSQL; on SQLite every transaction locks the whole file):
 * An acquire first locks the rows of its keys, in the order of the keys, and creates missing ones. The unique key decides which of
@@ -33,42 +33,38 @@ from holdfast.stores.base import (
     HolderView,
     Refusal,
     held,
-    not_held,
-    previous_of,
     request_conflict,
-    session_ref,
     waited_in_vain,
 )
-from holdfast.stores.sql import outcomes
+from holdfast.stores.sql import endings, key_rows, outcomes, records
+from holdfast.stores.sql.migration import require_records
 from holdfast.stores.sql.notify import wake
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
-from holdfast.stores.sql.session_calls import check_alive, end_if_past, session_of
 from holdfast.stores.sql.statements import (
-    END_ONE,
     KNOWN,
-    LOCK_KEY,
-    NEVER,
     NEXT,
-    SESSIONS,
     TAKE,
     TAKE_ONE,
     WAITERS,
     WAITERS_BEFORE,
     is_alive,
-    lock_keys,
 )
 from holdfast.stores.waiting import Queued
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from sqlalchemy import Connection, Row
+
+    from holdfast.results.locks import Previous
 
 # -- acquire
 
 
 def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued | Refusal:
     """`first`: a call from outside, which may enqueue or extend its wait; else it only looks whether its turn has come."""
+    if ask.attempt is not None:
+        require_records(connection)
     known = outcomes.known(connection, ask.session, ask.request_id)
     if known.state is not None:
         answer = outcomes.repeat(connection, ask, known)
@@ -76,7 +72,7 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
             return answer
     elif ask.request_id <= known.settled:
         raise request_conflict(SETTLED)
-    rows = _lock_keys(connection, ask.keys)
+    rows = key_rows.lock(connection, ask.keys)
     if (
         known.state == "waiting"
     ):  # another look, or a cancel, may have decided it before this one had the rows
@@ -87,15 +83,17 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
     if ask.settled - known.settled >= outcomes.SETTLE_EVERY:
         outcomes.settle(connection, ask)
     number = known.number if known.state == "waiting" else None
-    holders, ended = _holders(connection, rows)
+    holders, free = key_rows.read_holds(connection, rows)
+    found = records.read(connection, ask.keys)
+    refusal = records.refusal_for(ask, found, [each.token for each in holders])
+    if refusal is not None:
+        return _refuse(connection, ask, number, refusal)
     ahead = _ahead(connection, ask.keys, number)
     owner = ask.owner if ask.owner is not None else known.owner
     if not holders and not ahead:
-        return _grant(connection, ask, owner, number, rows, ended, known.deadline_ms - known.now)
+        return _grant(connection, ask, owner, number, free, found, known.deadline_ms - known.now)
     if number is None and ask.wait_ms == 0:
-        refusal = held(holders, _longest(ahead))
-        outcomes.remember(connection, ask, "refused", outcome=outcomes.text_of(refusal))
-        return refusal
+        return _refuse(connection, ask, None, held(holders, _longest(ahead)))
     if number is None:
         return _enqueue(connection, ask, owner, _blocked_ms(holders, ahead), _longest(ahead))
     waits = Queued(int(number), 0, _blocked_ms(holders, ahead), _longest(ahead))
@@ -114,6 +112,9 @@ def peek(connection: Connection, ask: Ask) -> Queued | None:
     left_ms = connection.execute(mine).scalar()
     if left_ms is None or left_ms <= 0:
         return None
+    found = records.read(connection, ask.keys)
+    if records.refusal_for(ask, found, [each.token for each in found.values() if each.is_held]):
+        return None
     holding = (
         select(func.min(sessions.c.deadline_ms) - now_ms())
         .join(locks, sessions.c.id == locks.c.session)
@@ -125,53 +126,6 @@ def peek(connection: Connection, ask: Ask) -> Queued | None:
     if not blocked:
         return None
     return Queued(int(known.number), int(left_ms), max(0, min(blocked)), _longest(ahead))
-
-
-def _lock_keys(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
-    """The rows of the keys, locked until the end of the transaction."""
-    dialect = connection.dialect.name
-    if len(keys) == 1:
-        found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
-    else:
-        rows = [{"key": key, "token": 0, "ended": NEVER} for key in sorted(keys)]
-        found = connection.execute(lock_keys(dialect, rows))
-    return {each.key: each for each in found}
-
-
-def _holders(
-    connection: Connection, rows: dict[str, Row[Any]]
-) -> tuple[list[HolderView], dict[str, str]]:
-    """Who holds one of the keys now, and how the last holds of the other keys ended. Ends sessions that are past their deadline."""
-    holding = {each.session for each in rows.values() if each.ended is None}
-    found = {}
-    if holding:
-        found = {
-            each.id: each for each in connection.execute(SESSIONS, {"some_sessions": list(holding)})
-        }
-        past = [
-            each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
-        ]
-        for each in past:
-            end_if_past(connection, each.id)
-        if past:  # one may have been renewed just now
-            found = {
-                each.id: each
-                for each in connection.execute(SESSIONS, {"some_sessions": list(holding)})
-            }
-    holders: dict[int, HolderView] = {}
-    ended: dict[str, str] = {}
-    for key, row in rows.items():
-        session = found.get(row.session)
-        if row.ended is not None:
-            ended[key] = row.ended
-        elif session is None or session.ended is not None:
-            ended[key] = "expired" if session is None else session.ended
-        else:
-            left = int(session.deadline_ms - session.now)
-            holders[row.token] = HolderView(
-                int(row.token), session_ref(row.session), row.owner, left
-            )
-    return list(holders.values()), ended
 
 
 def _ahead(connection: Connection, keys: Sequence[str], number: int | None) -> Sequence[Row[Any]]:
@@ -196,24 +150,37 @@ def _grant(
     ask: Ask,
     owner: str | None,
     number: int | None,
-    rows: dict[str, Row[Any]],
-    ended: dict[str, str],
+    free: Mapping[str, Previous | None],
+    found: Mapping[str, Row[Any]],
     remaining_ms: int,
 ) -> Granted:
     token = _take(connection, ask, owner)
-    before = [
-        (int(rows[key].token), ended[key]) if ended[key] != NEVER else (None, None)
-        for key in ask.keys
-    ]
+    recovering = None
+    if ask.attempt is not None:
+        key, digest = ask.attempt.key, ask.attempt.digest
+        recovering = found[key].token if key in found else None
+        records.write(connection, [key], token=token, digest=digest, recovering=recovering)
+    previous = tuple(free[key] for key in ask.keys)
     horizon = max(0, token - PREVIOUS_REMEMBERED)
-    outcome = json.dumps({"previous": before, "horizon": horizon})
+    granted = Granted(token, ask.keys, int(remaining_ms), previous, horizon, recovering)
+    outcome = outcomes.text_of_grant(granted)
     if number is None:
         outcomes.remember(connection, ask, "granted", token=token, outcome=outcome)
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
         outcomes.update_kept(connection, ask, state="granted", token=token, outcome=outcome)
-    previous = tuple(previous_of(*each) for each in before)
-    return Granted(token, ask.keys, int(remaining_ms), previous, horizon)
+    return granted
+
+
+def _refuse(connection: Connection, ask: Ask, number: int | None, refusal: Refusal) -> Refusal:
+    """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
+    if number is None:
+        outcomes.remember(connection, ask, "refused", outcome=outcomes.text_of(refusal))
+    else:
+        connection.execute(delete(queue).where(queue.c.number == number))
+        outcomes.update_kept(connection, ask, state="refused", outcome=outcomes.text_of(refusal))
+        wake(connection, ask.keys)
+    return refusal
 
 
 def _take(connection: Connection, ask: Ask, owner: str | None) -> int:
@@ -252,11 +219,7 @@ def _wait_on(connection: Connection, ask: Ask, waits: Queued, first: bool) -> Qu
     ).scalar()
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
-    refusal = waited_in_vain()
-    connection.execute(delete(queue).where(mine))
-    outcomes.update_kept(connection, ask, state="refused", outcome=outcomes.text_of(refusal))
-    wake(connection, ask.keys)
-    return refusal
+    return _refuse(connection, ask, waits.number, waited_in_vain())
 
 
 def _next(connection: Connection, name: str) -> int:
@@ -264,21 +227,7 @@ def _next(connection: Connection, name: str) -> int:
     return int(connection.execute(NEXT[connection.dialect.name, name]).scalar_one())
 
 
-# -- release, cancel
-
-
-def release(connection: Connection, session: str, token: int) -> None:
-    freed = connection.execute(END_ONE, {"a_session": session, "a_token": token}).all()
-    if freed:
-        wake(connection, [each.key for each in freed])
-        return
-    check_alive(session_of(connection, session))
-    was_ours = select(requests.c.token).where(
-        requests.c.session == session, requests.c.token == token
-    )
-    if connection.execute(was_ours).first() is None:
-        raise not_held(None)
-    # It was granted to this session, which is alive, and has ended: so it was released before.
+# -- cancel
 
 
 def cancel(connection: Connection, session: str, request_id: int) -> int | None:
@@ -293,7 +242,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     keys = json.loads(known.names)
     if not keys:
         return None
-    _lock_keys(connection, keys)
+    key_rows.lock(connection, keys)
     known = outcomes.known(connection, session, request_id)
     this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
@@ -303,8 +252,6 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
             update(requests).where(this).values(state="refused", outcome=outcomes.text_of(refusal))
         )
         wake(connection, keys)
-    elif known.state == "granted":
-        freed = connection.execute(END_ONE, {"a_session": session, "a_token": known.token}).all()
-        wake(connection, [each.key for each in freed])
-        return int(known.token) if freed else None
+    elif known.state == "granted" and endings.end_hold(connection, session, known.token, "unused"):
+        return int(known.token)
     return None

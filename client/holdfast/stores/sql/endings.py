@@ -1,0 +1,169 @@
+"""Release, complete and resolve: each inside one short transaction.
+
+Rule: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on PostgreSQL:
+
+    time 0   complete takes its snapshot, in which the session is alive, and waits for the key's row
+    time 1   the lease ends; resolve, which has that row, ends the session and stores the operator's result
+    time 2   complete gets the row and overwrites that result
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.results.locks import Previous
+from holdfast.stores.base import Refusal, not_held
+from holdfast.stores.sql import key_rows, looking, outcomes, records
+from holdfast.stores.sql.migration import has_records, require_records
+from holdfast.stores.sql.notify import wake, wake_all
+from holdfast.stores.sql.session_calls import check_alive, session_of
+from holdfast.stores.sql.statements import END_ONE, LOCK_HOLD
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.stores.base import Done
+
+SWEPT_PER_RECORD: Final = 8
+"""Expired done records that are deleted for each new one: more than one, so that a backlog shrinks under any load."""
+
+
+def release(connection: Connection, session: str, token: int, outcome: str | None = None) -> None:
+    """End a hold. A repeat succeeds and changes nothing."""
+    if outcome is None:
+        end = END_ONE[has_records(connection)]
+        freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
+        if freed:
+            wake(connection, [each.key for each in freed])
+            return
+    elif end_hold(connection, session, token, outcome):
+        return
+    check_alive(session_of(connection, session))
+    ended = outcomes.how_ended(connection, session, token)
+    if ended != "released":
+        raise not_held(ended)
+
+
+def end_hold(connection: Connection, session: str, token: int, outcome: str) -> bool:
+    """End a hold with an outcome, and return whether the session held it."""
+    keys = _lock_hold(connection, session, token)
+    if not keys:
+        return False
+    check_alive(session_of(connection, session))
+    attempt = _attempt_of(connection, keys, token)
+    holds = dict.fromkeys(
+        keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
+    )
+    if outcome == "unused":
+        found = outcomes.previous_at_grant(connection, session, token)
+        holds |= {key: each for key, each in found.items() if key_rows.is_unfinished(each)}
+    key_rows.set_last_holds(connection, holds)
+    if attempt is not None:
+        if outcome == "unused":
+            records.undo_attempt(connection, attempt)
+        elif outcome == "no_effect":
+            records.remove(connection, attempt.key)
+        wake_all(connection, [attempt.key])
+    wake(connection, keys)
+    return True
+
+
+def complete(
+    connection: Connection, session: str, token: int, done: Done, named: Sequence[str] | None
+) -> int:
+    """End a hold, close its named keys as done, and return the milliseconds of retention left."""
+    require_records(connection)
+    keys = _lock_hold(connection, session, token)
+    if not keys:
+        return _repeat_complete(connection, session, token, done)
+    holder = session_of(connection, session)
+    if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
+        raise not_held("expired")
+    attempt = _attempt_of(connection, keys, token)
+    allowed = keys if attempt is None else [attempt.key]
+    closed = named or allowed
+    for key in closed:
+        if key not in allowed:
+            detail = f"this hold cannot complete {key!r}; name one of {allowed}"
+            raise Refusal(Code.CONFLICT, detail, field="keys")
+    key_rows.set_last_holds(
+        connection,
+        {key: Previous(token, "completed" if key in closed else "released") for key in keys},
+    )
+    records.write(
+        connection,
+        closed,
+        token=token,
+        session=session,
+        digest=None if attempt is None else attempt.digest,
+        result=done.result.encode(),
+        expires_ms=holder.now + done.retain_ms,
+    )
+    outcomes.mark_completed(connection, session, token)
+    wake_all(connection, closed)
+    wake(connection, [key for key in keys if key not in closed])
+    records.delete_expired(connection, holder.now, SWEPT_PER_RECORD * len(closed))
+    return done.retain_ms
+
+
+def resolve(connection: Connection, key: str, token: int, done: Done | None) -> bool:
+    """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve."""
+    require_records(connection)
+    holders, free = key_rows.read_holds(connection, key_rows.lock(connection, [key]))
+    record = records.read(connection, [key]).get(key)
+    last = free.get(key)
+    if last is not None and not (last.token == token and key_rows.is_unfinished(last)):
+        last = None
+    is_unclean = last is not None and not last.resolved and (record is not None or not last.failed)
+    if record is not None:
+        applies = record.token == token and all(each.token != token for each in holders)
+    else:
+        applies = is_unclean if done is None else last is not None
+    if not applies:
+        return False
+    if last is not None and is_unclean:
+        key_rows.set_last_holds(connection, {key: replace(last, resolved=True)})
+    if done is None:
+        records.remove(connection, key)
+    elif record is None or record.result != done.result.encode():
+        records.write(
+            connection,
+            [key],
+            token=token,
+            session=None if record is None else record.session,
+            digest=None if record is None else record.digest,
+            result=done.result.encode(),
+            expires_ms=looking.clock(connection) + done.retain_ms,
+        )
+    wake_all(connection, [key])
+    return True
+
+
+def _lock_hold(connection: Connection, session: str, token: int) -> list[str]:
+    return list(connection.execute(LOCK_HOLD, {"a_session": session, "a_token": token}).scalars())
+
+
+def _attempt_of(connection: Connection, keys: Sequence[str], token: int) -> Row[Any] | None:
+    found = records.read(connection, keys).values()
+    return next((each for each in found if each.token == token), None)
+
+
+def _repeat_complete(connection: Connection, session: str, token: int, done: Done) -> int:
+    """Answer a repeat like the first request, even if the session has ended since; refuse any other caller."""
+    record = records.read_completed(connection, session, token)
+    if record is not None:
+        if record.result != done.result.encode():
+            detail = "the work was completed with another result"
+            raise Refusal(Code.CONFLICT, detail, field="result")
+        return max(0, int(record.remaining_ms))
+    ended = outcomes.how_ended(connection, session, token)
+    if ended == "completed":
+        return 0
+    holder = session_of(connection, session)
+    if ended is not None and holder is not None:
+        ended = holder.ended or ended
+    raise not_held(ended)

@@ -1,0 +1,102 @@
+"""The rows of `holdfast_locks`: locks them, and reads and writes the last hold of each key.
+
+Rule: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed, failed,
+resolved) replace the `session` of an ended hold. No release reads that column after the end, and every grant overwrites it, so
+the details need no DDL and cannot be mistaken for those of a later hold.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from holdfast.results.locks import Previous
+from holdfast.stores.base import HolderView, session_ref
+from holdfast.stores.sql.session_calls import end_if_past
+from holdfast.stores.sql.statements import (
+    DETAIL,
+    LOCK_KEY,
+    NEVER,
+    SESSIONS,
+    SET_LAST_HOLD,
+    lock_keys,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Row
+
+
+def lock(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
+    """Create the missing rows of the keys, and lock all of them until the transaction ends."""
+    dialect = connection.dialect.name
+    if len(keys) == 1:
+        found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
+    else:
+        rows = [{"key": key, "token": 0, "ended": NEVER} for key in sorted(keys)]
+        found = connection.execute(lock_keys(dialect, rows))
+    return {each.key: each for each in found}
+
+
+def read_holds(
+    connection: Connection, rows: Mapping[str, Row[Any]]
+) -> tuple[list[HolderView], dict[str, Previous | None]]:
+    """Return the holders of the locked rows, and the last hold of each free key. End sessions that are past their deadline."""
+    holding = {"some_sessions": list({each.session for each in rows.values() if not each.ended})}
+    found = {}
+    if holding["some_sessions"]:
+        found = {each.id: each for each in connection.execute(SESSIONS, holding)}
+        past = [
+            each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
+        ]
+        for each in past:
+            end_if_past(connection, each.id)
+        if past:  # one may have been renewed just now
+            found = {each.id: each for each in connection.execute(SESSIONS, holding)}
+    holders: dict[int, HolderView] = {}
+    free: dict[str, Previous | None] = {}
+    for key, row in rows.items():
+        session = found.get(row.session)
+        ended = row.ended or ("expired" if session is None else session.ended)
+        if ended is not None or session is None:
+            free[key] = last_hold(row.token, ended, row.session)
+        else:
+            left = int(session.deadline_ms - session.now)
+            holders[row.token] = HolderView(
+                int(row.token), session_ref(row.session), row.owner, left
+            )
+    return list(holders.values()), free
+
+
+def last_hold(token: int | None, ended: str | None, session: str | None) -> Previous | None:
+    """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
+    if not token or ended == NEVER:
+        return None
+    details = (session or "").split(DETAIL)[1:]
+    return Previous(
+        int(token),
+        "completed" if "completed" in details else ended or "expired",
+        resolved="resolved" in details,
+        failed="failed" in details,
+    )
+
+
+def set_last_holds(connection: Connection, holds: Mapping[str, Previous]) -> None:
+    """Free the locked rows of the keys, and store the last hold of each."""
+    connection.execute(SET_LAST_HOLD, [_columns(key, hold) for key, hold in holds.items()])
+
+
+def is_unfinished(hold: Previous) -> bool:
+    """Return whether the hold failed or expired, so that its work may be half done."""
+    return hold.failed or hold.ended == "expired"
+
+
+def _columns(key: str, hold: Previous) -> dict[str, object]:
+    is_completed = hold.ended == "completed"
+    details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
+    return {
+        "a_key": key,
+        "a_token": hold.token,
+        "an_end": "released" if is_completed else hold.ended,
+        "details": "".join(DETAIL + name for name, applies in details.items() if applies),
+    }

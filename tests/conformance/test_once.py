@@ -1,0 +1,403 @@
+"""The contract of `once`, for blocking and async functions on every store that supports it.
+
+`test_once_processes.py` adds signals and races between processes, and `test_attempts.py` the requests below the decorator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import functools
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import Engine, create_engine, event
+
+import holdfast
+import holdfast.testing
+from holdfast.fencing.idempotency import idempotency_uuid
+from holdfast.stores import memory_node
+from holdfast.table import Limits
+from holdfast_coordinator.local_cluster import LocalCluster
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Coroutine
+    from pathlib import Path
+
+    Handler = Callable[..., Coroutine[Any, Any, Any]]
+
+STORES = ("memory", "testing", "sqlite", "postgres", "cluster")
+STYLES = ("blocking", "async")
+PATIENCE_SECONDS = 20.0
+OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}
+
+pytestmark = pytest.mark.timeout(120)
+
+
+class Declined(Exception):
+    """The provider refused the charge."""
+
+
+@dataclass(frozen=True)
+class Receipt:
+    charge: int
+    amount: int
+
+
+@dataclass
+class Provider:
+    """A provider without idempotency keys. The next calls raise `errors`; all but `Declined` come after the charge."""
+
+    errors: list[Exception] = field(default_factory=list)
+    charges: list[Receipt] = field(default_factory=list)
+    searches: list[tuple[str, int]] = field(default_factory=list)
+
+    def charge(self, payment: str, amount: int) -> Receipt:
+        if not self.errors or not isinstance(self.errors[0], Declined):
+            self.charges.append(Receipt(len(self.charges) + 1, amount))
+        if self.errors:
+            raise self.errors.pop(0)
+        return self.charges[-1]
+
+    def find(self, payment: str, amount: int) -> Receipt | holdfast.NotDone:
+        self.searches.append((payment, amount))
+        return self.charges[-1] if self.charges else holdfast.NOT_DONE
+
+
+class Stall:
+    """Keeps a function from returning or raising until the test resumes it."""
+
+    def __init__(self) -> None:
+        self.reached: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self.resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    async def start(self, call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.create_task(call)
+        await asyncio.wait_for(asyncio.wrap_future(self.reached), PATIENCE_SECONDS)
+        return task
+
+    def resume(self) -> None:
+        if not self.resumed.cancelled():
+            self.resumed.set_result(None)
+
+
+def in_style(style: str, function: Callable[..., Any], stall: Stall | None) -> Callable[..., Any]:
+    """Return `function` as a blocking or async function with the same signature."""
+
+    @functools.wraps(function)
+    def blocking(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        finally:
+            if stall is not None:
+                stall.reached.set_result(None)
+                stall.resumed.result(PATIENCE_SECONDS)
+
+    @functools.wraps(function)
+    async def asynchronous(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        finally:
+            if stall is not None:
+                stall.reached.set_result(None)
+                await asyncio.wrap_future(stall.resumed)
+
+    return asynchronous if style == "async" else blocking
+
+
+class Site(contextlib.AsyncExitStack):
+    """A store and its clients. `hf` is the operator's client."""
+
+    def __init__(self, store: str, address: str) -> None:
+        super().__init__()
+        self.address = address
+        self.simulated = holdfast.testing.Cluster() if store == "testing" else None
+        self.hf: holdfast.AsyncClient = self.connect("async")
+        self.workers = {style: self.connect(style) for style in STYLES}
+
+    def connect(self, style: str) -> Any:
+        name = "connect" if style == "async" else "connect_sync"
+        settings = {"timeout": PATIENCE_SECONDS, "ttl": 60.0}
+        if self.simulated is not None:
+            client = getattr(self.simulated, name)(**settings)
+        else:
+            client = getattr(holdfast, name)(self.address, **settings)
+        if style == "async":
+            self.push_async_callback(client.aclose)
+        else:
+            self.push_async_callback(asyncio.to_thread, client.close)
+        return client
+
+    def once(
+        self, style: str, body: Callable[..., Any], stall: Stall | None = None, **options: Any
+    ) -> Handler:
+        """Decorate `body` in the given style. The test awaits the result in either style."""
+        if "recover" in options:
+            options["recover"] = in_style(style, options["recover"], None)
+        decorate = self.workers[style].once("{payment}", **options)
+        handler: Handler = decorate(in_style(style, body, stall))
+        return handler if style == "async" else functools.partial(asyncio.to_thread, handler)
+
+    async def elapse(self, seconds: float) -> None:
+        """Advance simulated time. On real stores the test then waits for the effect."""
+        if self.simulated is not None:
+            await self.simulated.advance(seconds)
+
+    async def until(self, key: str, condition: Callable[[holdfast.LockInfo], object]) -> None:
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            while not condition(await self.hf.read_lock(key)):
+                pass
+
+    async def closure(self, key: str) -> holdfast.Closure:
+        closed = (await self.hf.read_lock(key)).closed
+        assert closed is not None
+        return closed
+
+
+@pytest.fixture
+async def site(store: str, address: str) -> AsyncIterator[Site]:
+    async with Site(store, address) as made:
+        yield made
+
+
+@pytest.fixture(params=STYLES)
+def style(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+async def test_once_holds_its_keys_and_stores_the_result(site: Site, style: str, key: str) -> None:
+    """The store knows the attempt while the body runs. Afterwards only the payment's key is closed."""
+
+    def collect(payment: str, amount: int) -> tuple[int, str]:
+        grant = holdfast.current_grant()
+        return grant.fence, grant.idempotency_key
+
+    stall, customer = Stall(), f"{key}/customer"
+    call = await stall.start(site.once(style, collect, stall, lock="{payment}/customer")(key, 5))
+    (holder,) = (await site.hf.read_lock(customer)).holders
+    assert not (await site.hf.closures(key)).closed
+    with pytest.raises(holdfast.PayloadMismatch):
+        await site.once(style, collect)(key, 6)
+    stall.resume()
+    assert await call == (holder.token, idempotency_uuid(key, "once"))
+    (done,) = (await site.hf.closures(key)).closed
+    assert (done.key, done.by, done.token) == (key, "done", holder.token)
+    assert done.remaining == pytest.approx(30 * holdfast.DAY, abs=120)
+    async with site.hf.lock(customer) as grant:
+        assert grant.previous == holdfast.Previous(holder.token, "released")
+    with pytest.raises(holdfast.AlreadyDone):
+        async with site.hf.lock(key):
+            pytest.fail("a done key was granted")
+
+
+async def test_a_later_duplicate_gets_the_same_value_and_type(
+    site: Site, style: str, key: str
+) -> None:
+    """Falsy values count as results, and a client of the other style reads them too."""
+    values: list[Any] = [None, 0, False, "", 1.0, {"größe": [1, None, "\0"]}, Receipt(1, 5)]
+    pending = values.copy()
+
+    def collect(payment: str) -> Any:
+        return pending.pop(0)
+
+    for number, value in enumerate(values):
+        collect.__annotations__["return"] = type(value)
+        for each in (style, *STYLES):
+            result = await site.once(each, collect)(f"{key}/{number}")
+            assert (result, type(result)) == (value, type(value))
+
+
+@pytest.mark.parametrize("error", [None, Declined, ConnectionError])
+async def test_concurrent_duplicates_wait_and_share_one_charge(
+    site: Site, style: str, key: str, error: type[Exception] | None
+) -> None:
+    """Whether the first call succeeds, is declined or fails, its waiters end up with one receipt."""
+    provider, stall = Provider([error()] if error else []), Stall()
+    options: dict[str, Any] = {"recover": provider.find, "no_effect": (Declined,)}
+    first = await stall.start(site.once(style, provider.charge, stall, **options)(key, 5))
+    duplicates = asyncio.gather(
+        *(site.once(each, provider.charge, **options)(key, 5) for each in (style, *STYLES))
+    )
+    await site.until(key, lambda lock: lock.queue_length == 3)
+    stall.resume()
+    with pytest.raises(error) if error else contextlib.nullcontext():
+        assert await first == Receipt(1, 5)
+    assert await duplicates == [Receipt(1, 5)] * 3
+    assert len(provider.charges) == 1
+    assert len(provider.searches) == (error is ConnectionError)
+
+
+async def test_a_duplicate_waits_no_longer_than_wait(site: Site, style: str, key: str) -> None:
+    """The timeout does not disturb the first call."""
+    provider, stall = Provider(), Stall()
+    first = await stall.start(site.once(style, provider.charge, stall)(key, 5))
+    duplicate = asyncio.create_task(site.once(style, provider.charge, wait=0.05)(key, 5))
+    await site.until(key, lambda lock: lock.queue_length or duplicate.done())
+    await site.elapse(1.0)
+    with pytest.raises(holdfast.NotAcquired) as refused:
+        await duplicate
+    assert refused.value.code in ("wait_timeout", "held")
+    stall.resume()
+    assert [await first] == provider.charges
+
+
+async def test_other_arguments_are_a_payload_mismatch(site: Site, style: str, key: str) -> None:
+    """This holds for keys in doubt and done. Keyword calls match, and `payload` selects the arguments."""
+    provider = Provider([ConnectionError()])
+    collect = site.once(style, provider.charge, recover=provider.find)
+    with pytest.raises(ConnectionError):
+        await collect(key, 5)
+    for _ in ("in doubt", "done"):
+        with pytest.raises(holdfast.PayloadMismatch):
+            await collect(key, 6)
+        assert await collect(amount=5, payment=key) == Receipt(1, 5)
+    assert provider.searches == [(key, 5)]
+    any_amount = site.once(style, provider.charge, payload=["payment"])
+    assert await any_amount(f"{key}/2", 7) == await any_amount(f"{key}/2", 8) == Receipt(2, 7)
+
+
+async def test_no_effect_lets_the_next_call_run_the_body(site: Site, style: str, key: str) -> None:
+    """Neither doubt nor digest remains."""
+    provider = Provider([Declined()])
+    collect = site.once(style, provider.charge, no_effect=(Declined,))
+    with pytest.raises(Declined):
+        await collect(key, 5)
+    assert (await site.hf.read_lock(key)).closed is None
+    assert [await collect(key, 6)] == provider.charges == [Receipt(1, 6)]
+
+
+async def test_a_failure_is_in_doubt_until_it_is_resolved(site: Site, style: str, key: str) -> None:
+    """An operator reopens the key, and after the next failure supplies the result. The `lock` key stays usable."""
+    provider = Provider([ConnectionError(), ConnectionError()])
+    collect = site.once(style, provider.charge, lock="{payment}/customer")
+    for result in (None, '{"charge": 9, "amount": 5}'):
+        with pytest.raises(ConnectionError):
+            await collect(key, 5)
+        with pytest.raises(holdfast.InDoubt):
+            await collect(key, 5)
+        (doubt,) = (await site.hf.closures(key, by="in_doubt")).closed
+        assert (doubt.key, doubt.failed, doubt.remaining) == (key, True, None)
+        assert not await site.hf.resolve(key, token=doubt.token + 1, result=result, **OPERATOR)
+        assert await site.hf.resolve(key, token=doubt.token, result=result, **OPERATOR)
+    assert await collect(key, 5) == Receipt(9, 5)
+    with pytest.raises(holdfast.PayloadMismatch):
+        await collect(key, 6)
+    assert len(provider.charges) == 2
+
+
+async def test_recover_keeps_the_doubt_or_reruns_the_body(site: Site, style: str, key: str) -> None:
+    """If `recover` raises, even one of `no_effect`, the doubt stays. `NOT_DONE` runs the body under the same grant."""
+    errors, grants = [ConnectionError(), Declined()], []
+
+    def step(payment: str) -> Any:
+        grant = holdfast.current_grant()
+        grants.append((grant.fence, grant.idempotency_key))
+        if errors:
+            raise errors.pop(0)
+        return holdfast.NOT_DONE if len(grants) == 3 else "charged"
+
+    collect = site.once(style, step, recover=step, no_effect=(Declined,))
+    for error in (ConnectionError, Declined):
+        with pytest.raises(error):
+            await collect(key)
+        assert (await site.closure(key)).by == "in_doubt"
+    assert await collect(key) == await collect(key) == "charged"
+    failed_body, failed_recovery, recovery, body = grants
+    assert failed_body < failed_recovery < recovery == body
+    assert len({idempotency_key for _, idempotency_key in grants}) == 1
+
+
+async def test_an_unstorable_result_is_recovered(site: Site, style: str, key: str) -> None:
+    """Neither an arbitrary object nor a result above the size limit lets the body run again."""
+    results = {f"{key}/object": object(), f"{key}/large": "x" * 5000}
+
+    def charge(payment: str) -> Any:
+        return results.pop(payment)
+
+    collect = site.once(style, charge, recover=lambda payment: "found")
+    for payment in list(results):
+        with pytest.raises(holdfast.ResultNotStorable):
+            await collect(payment)
+        assert await collect(payment) == "found"
+
+
+async def test_a_cancelled_call_is_recovered(site: Site, key: str) -> None:
+    """The task is cancelled after the charge."""
+    provider, stall = Provider(), Stall()
+    call = await stall.start(site.once("async", provider.charge, stall)(key, 5))
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    collect = site.once("async", provider.charge, recover=provider.find)
+    assert [await collect(key, 5)] == provider.charges
+
+
+async def test_results_and_leases_expire_but_doubt_does_not(site: Site, key: str) -> None:
+    """A stalled worker loses its lease and cannot replace the recovered result. Meanwhile `retain` passes for two other keys."""
+    provider = Provider([ConnectionError()])
+    brief = site.once("async", provider.charge, retain=1.0)
+    with pytest.raises(ConnectionError):
+        await brief(f"{key}/doubt", 5)
+    assert await brief(f"{key}/done", 5) == Receipt(2, 5)
+
+    stalls, calls = {style: Stall() for style in STYLES}, {}
+    for style, stall in stalls.items():
+        stalling = site.once(style, provider.charge, stall, ttl=1.0, max_hold=0.6)
+        calls[style] = await stall.start(stalling(f"{key}/{style}", 5))
+    await site.elapse(3.0)
+    for style, stall in stalls.items():
+        collect = site.once(style, provider.charge, recover=lambda payment, amount: Receipt(9, 5))
+        assert await collect(f"{key}/{style}", 5) == Receipt(9, 5)
+        stall.resume()
+        with pytest.raises(holdfast.LockLost):
+            await calls[style]
+        assert await collect(f"{key}/{style}", 5) == Receipt(9, 5)
+
+    await site.until(f"{key}/done", lambda lock: lock.closed is None)
+    assert await brief(f"{key}/done", 6) == Receipt(5, 6)
+    with pytest.raises(holdfast.InDoubt):
+        await brief(f"{key}/doubt", 5)
+
+
+def fill_postgres(address: str) -> None:
+    """Make the server report a full disk for every further record."""
+    engine = create_engine(address)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';"
+            "CREATE TRIGGER no_room BEFORE INSERT ON holdfast_records EXECUTE FUNCTION no_room()"
+        )
+    engine.dispose()
+
+
+def limit_pages(connection: Any) -> None:
+    """Keep a SQLite file from growing."""
+    connection.exec_driver_sql("PRAGMA max_page_count = 1")
+
+
+async def test_without_room_the_body_does_not_run(
+    store: str, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""
+    monkeypatch.setattr(memory_node, "Limits", lambda: Limits(done_max=2))
+    provider = Provider()
+    async with contextlib.AsyncExitStack() as stack:
+        if store == "cluster":
+            small = LocalCluster(tmp_path, nodes=1, settings="limits:\n  done_max: 2\n")
+            address = (await stack.enter_async_context(small)).endpoints
+        site = await stack.enter_async_context(Site(store, address))
+        receipts = [await site.once(style, provider.charge)(style, 5) for style in STYLES]
+        if store == "postgres":
+            fill_postgres(address)
+        elif store == "sqlite":
+            event.listen(Engine, "begin", limit_pages)
+            stack.callback(event.remove, Engine, "begin", limit_pages)
+        more_than_a_page = [str(number) * 500 for number in range(10)]
+        for style, receipt in zip(STYLES, receipts, strict=True):
+            with pytest.raises(holdfast.LimitReached):
+                await site.once(style, provider.charge, lock=more_than_a_page)("new", 5)
+            assert await site.once(style, provider.charge)(style, 5) == receipt
+        assert provider.charges == receipts
+        assert (await site.hf.read_lock("new")).closed is None

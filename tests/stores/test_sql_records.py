@@ -1,0 +1,185 @@
+"""Attempts and done records inside a SQL database: commits, sweeping, and a race for a key's row."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import Engine, create_engine, event, func, select, text, update
+from sqlalchemy.exc import OperationalError
+
+import holdfast
+from holdfast.stores.base import Ask, Done, Granted, Refusal
+from holdfast.stores.sql import (
+    endings,
+    migration,
+    records,
+    schema,
+    session_calls,
+    sweeping,
+    transactions,
+)
+from holdfast.table.operations import Attempt
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from sqlalchemy import Connection, Select, TextClause
+
+SESSION = "the-holder-session"
+PATIENCE_SECONDS = 20.0
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path / 'locks.db'}"
+    return str(request.getfixturevalue("postgres_url"))
+
+
+@pytest.fixture
+def engine(url: str) -> Iterator[Engine]:
+    made = create_engine(url)
+    with made.begin() as connection:
+        schema.create(connection)
+        migration.add_records(connection)
+        session_calls.open_session(connection, SESSION, 3_600_000, None)
+    yield made
+    made.dispose()
+
+
+def attempt(connection: Connection, number: int) -> int:
+    key = f"k{number}"
+    ask = Ask(SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False))
+    granted = transactions.acquire(connection, ask, True)
+    assert isinstance(granted, Granted)
+    return granted.token
+
+
+def engine_of(hf: holdfast.AsyncClient) -> Engine:
+    found: Engine = hf._transport._store._engine  # type: ignore[attr-defined]
+    return found
+
+
+async def until(engine: Engine, query: Select[Any] | TextClause) -> None:
+    def holds() -> object:
+        with engine.connect() as connection:
+            return connection.execute(query).scalar()
+
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        while not await asyncio.to_thread(holds):
+            pass
+
+
+async def test_once_commits_before_and_after_the_body(url: str, engine: Engine) -> None:
+    """Another connection sees the attempt from the body. The record has a digest and not the arguments."""
+    steps: list[str] = []
+    async with holdfast.connect(url, ttl=3600.0) as hf:
+
+        @hf.once("k")
+        async def collect(card: str) -> None:
+            with engine.connect() as connection:
+                assert card not in str(connection.execute(select(schema.records)).one())
+            steps.append("body")
+
+        assert await hf.acquire_lock("opens-the-session")
+        event.listen(engine_of(hf), "commit", lambda _: steps.append("commit"))
+        await collect("card-4242")
+        assert steps == ["commit", "body", "commit"]
+
+
+async def test_once_survives_a_lost_response_to_each_commit(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The grant and the completion both commit and then report an error. The body runs once."""
+    steps: list[str] = []
+    async with holdfast.connect(url, ttl=3600.0) as hf:
+        assert await hf.acquire_lock("opens-the-session")
+
+        def commit(connection: Any) -> None:
+            connection.commit()
+            steps.append("repeat" if steps[-1:] == ["lost"] else "lost")
+            if steps[-1] == "lost":
+                raise OperationalError("COMMIT", {}, Exception("the connection broke"))
+
+        @hf.once("k")
+        async def collect() -> str:
+            steps.append("body")
+            return "receipt"
+
+        monkeypatch.setattr(engine_of(hf).dialect, "do_commit", commit)
+        assert await collect() == await collect() == "receipt"
+        assert steps == ["lost", "repeat", "body", "lost", "repeat", "lost"]
+
+
+def test_sweeping_is_bounded_and_spares_doubt(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each complete and each sweep deletes a limited number of expired records, and nothing else."""
+    monkeypatch.setattr(sweeping, "RECORDS_PER_SWEEP", 5)
+    monkeypatch.setattr(sweeping, "PREVIOUS_REMEMBERED", 0)
+    expired = select(func.count()).where(schema.records.c.expires_ms == 1)
+    with engine.begin() as connection:
+        attempt(connection, 1)
+        endings.release(connection, SESSION, attempt(connection, 2), "failed")
+        old = [f"old{number}" for number in range(endings.SWEPT_PER_RECORD + 7)]
+        records.write(connection, old, token=1, result=b"", expires_ms=1)
+        assert not records.read(connection, old)
+        endings.complete(connection, SESSION, attempt(connection, 3), Done("r", 600_000), None)
+        assert connection.execute(expired).scalar() == 7
+        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        for left in (2, 0):
+            connection.execute(update(schema.store).values(swept_ms=0))
+            sweeping.sweep(connection)
+            assert connection.execute(expired).scalar() == left
+        closed = records.list_closures(connection, "", None, None, 10)
+        assert [(each.key, each.by, each.ended) for each in closed] == [
+            ("k1", "in_doubt", "expired"),
+            ("k2", "in_doubt", "released"),
+            ("k3", "done", "completed"),
+        ]
+
+
+async def test_a_worker_that_keeps_its_session_sweeps(
+    url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Old rows of locks are deleted although no new session is opened."""
+    monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", -1)
+    monkeypatch.setattr(sweeping, "PREVIOUS_REMEMBERED", 1)
+    async with holdfast.connect(url) as hf:
+        for key in ("old", "new"):
+            async with hf.lock(key) as grant:
+                await grant.complete("r", retain=600)
+        await until(engine, select(func.count() == 0).where(schema.locks.c.key == "old"))
+        assert (await hf.read_lock("old")).closed is not None
+
+
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine) -> None:
+    """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""
+    with engine.begin() as connection:
+        token = attempt(connection, 1)
+
+    def complete() -> None:
+        with engine.begin() as own:
+            endings.complete(own, SESSION, token, Done("late", 60_000), None)
+
+    with engine.begin() as connection:
+        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        session_calls.open_session(connection, "the-other-session", 60_000, None)
+        ask = Ask("the-other-session", 1, ("k1",), 0, -1, None, None)
+        assert isinstance(transactions.acquire(connection, ask, True), Refusal)
+        late = asyncio.create_task(asyncio.to_thread(complete))
+        await until(engine, text("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+    with pytest.raises(Refusal, match="expired"):
+        await late
+
+
+@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+async def test_sqlite_commits_flush_the_drive_cache(url: str) -> None:
+    """macOS needs `fullfsync` for that."""
+    async with holdfast.connect(url) as hf:
+        with engine_of(hf).connect() as connection:
+            assert connection.exec_driver_sql("PRAGMA fullfsync").scalar() == 1
