@@ -1,4 +1,4 @@
-"""The whole demo with real processes, on a small file: what it promises, what it shows without the fence, what it leaves behind."""
+"""The whole demo with real processes, its two controls, and its cleanup."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ import os
 import re
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from holdfast_coordinator.demo import run_demo, stage
+from holdfast_coordinator.demo.faults import BODY_STEPS, RECOVERY_STEPS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -20,12 +22,7 @@ LOOKS_MAX = 10_000
 """For a worker that was told to stop: about a second."""
 HAS_PROC = Path("/proc/self/environ").exists()
 
-RUN = """
-import sys
-from pathlib import Path
-from holdfast_coordinator.demo import run_demo
-sys.exit(run_demo(Path(sys.argv[1]), workers=3, without_fence="naive" in sys.argv, json_output="json" in sys.argv, seed=3))
-"""
+SMALL = ("--workers", "3", "--messages", "m.jsonl")
 
 
 def write_messages(path: Path, count: int) -> Path:
@@ -49,13 +46,14 @@ def write_messages(path: Path, count: int) -> Path:
     return path
 
 
-async def start(messages: Path, *words: str) -> asyncio.subprocess.Process:
-    """Start a demo whose temporary files lie beside the messages."""
+async def start(folder: Path, *words: str) -> asyncio.subprocess.Process:
+    """Start a demo whose temporary files are in `folder`."""
     return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", RUN, str(messages), *words),
+        *(sys.executable, "-m", "holdfast", "demo", "--seed", "3", *words),
+        cwd=folder,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
-        env=os.environ | {"TMPDIR": str(messages.parent)},
+        env=os.environ | {"TMPDIR": str(folder), "COLUMNS": "80"},
     )
 
 
@@ -79,83 +77,86 @@ def names_in(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-def kill_a_worker(folder: Path) -> None:
-    """SIGKILL one that is at work, and not the frozen one: on a busy machine a process is told to stop before it has stopped."""
-    workers = [
-        process
-        for process in processes_of(folder)
-        if b"demo.worker" in (process / "cmdline").read_bytes()
-    ]
+def kill_running_workers(demo: asyncio.subprocess.Process, folder: Path) -> None:
+    """SIGKILL the workers of `demo` that are not frozen. On a busy machine, SIGSTOP takes a moment to show."""
+    processes = processes_of(folder)
     for _ in range(LOOKS_MAX):
-        states = {each: (each / "stat").read_text().split()[2] for each in workers}
+        states = {}
+        for process in processes:
+            with suppress(FileNotFoundError, ProcessLookupError):  # ended by the demo's SIGTERM
+                pid, _, state, parent = (process / "stat").read_text().split()[:4]
+                if int(parent) == demo.pid and b"demo.worker" in (process / "cmdline").read_bytes():
+                    states[int(pid)] = state
         if "T" in states.values():
             break
-    for each in workers:
-        if states[each] != "T":
-            os.kill(int(each.name), signal.SIGKILL)
-            return
+    for pid, state in states.items():
+        if state != "T":
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
 
-async def story_of(demo: asyncio.subprocess.Process, folder: Path) -> str:
-    """Read all that a demo writes; when it has frozen one worker, kill another."""
+async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> None:
+    """Run the sample as `make demo` does, and also SIGKILL its workers."""
+    demo = await start(tmp_path)
     assert demo.stdout is not None
-    lines = []
+    story = ""
     async for line in demo.stdout:
-        lines.append(line.decode())
-        if "FROZEN" in lines[-1]:
-            kill_a_worker(folder)
-    return "".join(lines)
-
-
-async def test_every_payment_once_with_the_fence_and_one_twice_without(tmp_path: Path) -> None:
-    """The leader is killed, a worker frozen, another worker killed: with the fence the late write is stale and every promise
-    is kept; without it a customer pays twice."""
-    with_fence, without = tmp_path / "with", tmp_path / "without"
-    demos = []
-    for folder, words in ((with_fence, ()), (without, ("json", "naive"))):
-        folder.mkdir()
-        demos.append(await start(write_messages(folder / "m.jsonl", 20), *words))
-    story, (printed, _) = await asyncio.gather(
-        story_of(demos[0], with_fence), demos[1].communicate()
-    )
-    assert [await demo.wait() for demo in demos] == [0, 1], story + printed.decode()
-
+        story += line.decode()
+        if b"FROZEN" in line and HAS_PROC:
+            kill_running_workers(demo, tmp_path)
+    assert await demo.wait() == 0, story
     for what in (
-        r"line 1 skipped: not a JSON object",
         r"n\d: KILLED",
         r"n\d: started again, and ready",
-        r"w\d: FROZEN \(SIGSTOP\)",
         r"w\d: late write refused as STALE",
-        r"\nmessages +28 ",
-        r"\ncaptured once +21 ",
-        r"\ncaptured more than once +0 ",
-        r"\nanswered already done +[1-9]",
-        r"\nlate write +stale",
-        r"\nledger balanced +yes",
+        *(rf"\n +{step} +[12] +[12] +[12]" for step in BODY_STEPS + RECOVERY_STEPS),
+        r"provider: [1-9]\d timeouts",
+        r"charges EUR .* 0 *\n",
+        r"refunds EUR +(\d+ \(\d+\)) +\1 +- +0",
+        r"happened once +114 +50",
+        r"declined by the provider +5 +0",
+        r"refund r2 of pay-0001 .*: 1 at the provider, 1 in the ledger",
+        r"In doubt.*\n +collect pay-0042 .*: 1 at the provider, 0 in the ledger",
     ):
         assert re.search(what, story), f"{what!r} is not in:\n{story}"
-    assert "BROKEN" not in story
     if HAS_PROC:
         assert re.search(r"w\d: died; .* started again", story), story
+    assert processes_of(tmp_path) == []
+    assert names_in(tmp_path) == []
 
-    naive = json.loads(printed)
-    assert naive["ok"] is False
+
+async def test_both_controls_fail(tmp_path: Path) -> None:
+    """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
+    write_messages(tmp_path / "m.jsonl", 4)
+    demos = [
+        await start(tmp_path, *SMALL, "--json", flag)
+        for flag in ("--without-once", "--without-fence")
+    ]
+    printed = [(await demo.communicate())[0] for demo in demos]
+    assert [demo.returncode for demo in demos] == [1, 1], printed
+    plain, naive = map(json.loads, printed)
+
+    assert plain["violations"]
+    assert all(each["at_provider"] > each["in_ledger"] == 1 for each in plain["violations"])
+    assert (plain["ledger_balanced"], plain["late_write"]) == (True, "stale")
+
+    assert [(each["at_provider"], each["in_ledger"]) for each in naive["violations"]] == [(1, 2)]
     assert [twice["times"] for twice in naive["recorded_twice"]] == [2]
-    assert (naive["late_write"], naive["not_captured"], naive["malformed_lines"]) == (
+    assert (naive["late_write"], naive["captured_once"], naive["malformed_lines"]) == (
         "captured",
-        0,
+        4,
         1,
     )
-    for folder in (with_fence, without):
-        assert processes_of(folder) == []
-        assert names_in(folder) == ["m.jsonl"]
+    assert processes_of(tmp_path) == []
+    assert names_in(tmp_path) == ["m.jsonl"]
 
 
 async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_worker(
     tmp_path: Path,
 ) -> None:
     """SIGTERM while a worker is stopped: every node and worker is ended, the folder is gone, the exit code says 143."""
-    demo = await start(write_messages(tmp_path / "m.jsonl", 60))
+    write_messages(tmp_path / "m.jsonl", 6)
+    demo = await start(tmp_path, *SMALL)
     assert demo.stdout is not None
     async for line in demo.stdout:
         if b"FROZEN" in line:
@@ -166,6 +167,15 @@ async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_work
     assert "interrupted; everything was stopped" in rest
     assert processes_of(tmp_path) == []
     assert names_in(tmp_path) == ["m.jsonl"]
+
+
+def test_a_demo_that_cannot_continue_says_why(tmp_path, monkeypatch, capfd):
+    """It prints the reason and the folder of the logs, not a traceback."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("holdfast_coordinator.demo.director.STALL_SECONDS_MAX", 0.0)
+    assert run_demo(None, workers=2) == 1
+    assert "could not continue: no message was settled" in capfd.readouterr().err
+    assert list(tmp_path.glob("*/provider.log"))
 
 
 def test_bad_arguments_start_nothing(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -95,14 +95,14 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
 def test_it_knows_what_is_still_asked_for() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
-    assert queue.open_messages(("p-1", "collect")) == 2
-    assert queue.has_work_besides("payments/other/collect")
+    assert queue.open_messages(message(1).order) == 2
+    assert queue.has_work_besides("customers/other")
     for _ in range(2):
         delivery = queue.take("w", 0.0)
         assert delivery is not None
         queue.ack(delivery.number, 0.0)
-    assert queue.open_messages(("p-1", "collect")) == 0
-    assert not queue.has_work_besides("payments/other/collect")
+    assert queue.open_messages(message(1).order) == 0
+    assert not queue.has_work_besides("customers/other")
     assert queue.has_work_besides(None)
 
 

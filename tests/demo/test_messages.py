@@ -46,9 +46,9 @@ def test_json_lines_become_messages(tmp_path: Path) -> None:
         Message("p-1", "1234", "refund", 1999, "EUR"),
     )
     assert intake.malformed_count == 0
-    assert [message.lock_key for message in intake.messages] == [
-        "payments/1234/collect",
-        "payments/1234/refund",
+    assert [message.order.key for message in intake.messages] == [
+        "payments/p-1/collect",
+        "payments/p-1/refunds/default",
     ]
 
 
@@ -345,6 +345,30 @@ def test_no_bytes_crash_the_reader(
     assert len(intake.malformed) == min(intake.malformed_count, 20)
 
 
+@pytest.mark.parametrize("column", ["refund_id", "Refund ID"])
+@pytest.mark.parametrize("form", ["jsonl", "json", "csv"])
+def test_refund_ids_distinguish_refunds(tmp_path: Path, form: str, column: str) -> None:
+    """The column is optional in each row, and a collect ignores it."""
+    rows = [GOOD | {column: "x"}]
+    rows += [GOOD | {"action": "refund", column: each} for each in ("r1", " r1 ", 2, "")]
+    lines = {
+        "jsonl": map(json.dumps, rows),
+        "json": [json.dumps(rows)],
+        "csv": [",".join(rows[0]), *(",".join(map(str, row.values())).rstrip(",") for row in rows)],
+    }
+    path = tmp_path / f"m.{form}"
+    path.write_text("\n".join(lines[form]))
+    ids = [each.order.refund_id for each in read_messages(path).messages]
+    assert ids == ["", "r1", "r1", "2", "default"]
+
+
+@pytest.mark.parametrize("refund_id", [None, "r1"])
+def test_one_refund_cannot_have_two_amounts(tmp_path: Path, refund_id: str | None) -> None:
+    refund = GOOD | {"action": "refund", "refund_id": refund_id}
+    with pytest.raises(MessagesError, match=r"line 3.*need different values of refund_id"):
+        read_messages(write(tmp_path / "m.jsonl", GOOD, refund, refund | {"amount": 5}))
+
+
 def test_the_sample_is_what_the_generator_gives() -> None:
     """The committed file and the committed generator never drift apart."""
     assert SAMPLE_FILE.read_text() == as_text()
@@ -356,7 +380,9 @@ def test_the_sample_has_what_the_demo_is_about() -> None:
     orders = [message.order for message in intake.messages]
     assert intake.malformed_count == 0
     assert len(orders) >= 300
-    assert len(orders) - len(set(orders)) >= 80
+    assert len(orders) == 2 * len(set(orders))
+    refunds = {message for message in intake.messages if message.action == "refund"}
+    assert len({(each.payment, each.amount) for each in refunds}) < len(refunds)
     assert len({message.customer for message in intake.messages}) >= 50
     assert {message.action for message in intake.messages} == {"collect", "refund"}
     collects = {message.payment for message in intake.messages if message.action == "collect"}

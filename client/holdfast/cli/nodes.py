@@ -73,12 +73,12 @@ def serve(
         raise click.exceptions.Exit(server_extra.serve(loaded, node, bootstrap=bootstrap))
 
 
-@click.command(short_help="Three nodes, a ledger, eight workers, and things that go wrong.")
+@click.command(short_help="Run payments under faults and compare provider and ledger.")
 @click.option(
     "--messages",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency. "
-    "Without it, a sample of some hundred with duplicates.",
+    help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency and optionally refund_id. "
+    "Default: a sample in which every message arrives twice.",
 )
 @click.option(
     "--workers",
@@ -88,9 +88,14 @@ def serve(
     help="How many worker processes (one of them will be frozen).",
 )
 @click.option(
+    "--without-once",
+    is_flag=True,
+    help="Use lock and complete instead of once, and see customers charged twice.",
+)
+@click.option(
     "--without-fence",
     is_flag=True,
-    help="Take the fence and the unique payment key out, and see a payment captured twice.",
+    help="Take the fence and the unique payment key out, and see a payment booked twice.",
 )
 @click.option(
     "--seed", type=int, help="Choose the moments of the faults; the same seed, the same choices."
@@ -104,20 +109,21 @@ def serve(
 def demo(
     messages: Path | None,
     workers: int,
+    without_once: bool,
     without_fence: bool,
     seed: int | None,
     ui: bool,
     as_json: bool,
 ) -> None:
-    """Watch every payment being captured once while the leader is killed and a worker is frozen.
+    """Run collects and partial refunds through `once` under faults, and compare the provider's books with the ledger.
 
-    Starts three nodes, a payment ledger and a crowd of worker processes in a temporary folder; feeds them a queue
-    of payment messages full of duplicates; kills the leader (SIGKILL) and freezes a worker (SIGSTOP) between its
-    lock and its capture, past its lease. The summary counts captures, ignored duplicates and refused stale writes.
+    Starts three nodes, a simulated payment provider and workers in a temporary folder. The provider times out after
+    charging, declines, and forgets idempotency keys. Handlers raise, are cancelled and get SIGTERM at every step.
+    The leader is killed, and one worker is frozen past its lease.
 
     \b
-    Exit codes: 0 each payment was captured once, at least one stale write was refused, the ledger balances;
-                1 something of that does not hold (with --without-fence that is the point);
+    Exit codes: 0 the books agree, and each order happened once, was declined, or is listed as in doubt;
+                1 a check failed (expected with --without-once and --without-fence);
                 2 wrong arguments.
     """
     with _refusals_as_exit_codes():
@@ -129,5 +135,6 @@ def demo(
                 json_output=as_json,
                 seed=seed,
                 ui=ui,
+                without_once=without_once,
             )
         )

@@ -277,6 +277,7 @@ def demo(
     json_output: bool,
     seed: int | None,
     ui: bool,
+    without_once: bool,
 ) -> int:
     """Run the demonstration; the exit code is 0 only if every promise held."""
     _need("holdfast_coordinator.demo")
@@ -289,6 +290,7 @@ def demo(
         json_output=json_output,
         seed=seed,
         ui=ui,
+        without_once=without_once,
     )
 
 

@@ -1,15 +1,16 @@
-"""The demo: a cluster of three processes, many workers, a queue full of duplicates, two accidents, and every payment once.
+"""The demo: collects and partial refunds through `once`, under faults, judged by the provider's books.
 
-Others call only `run_demo`. The rule: whatever happens, nothing is left running, and the exit code shows whether the demo
-succeeded. The parts:
+`run_demo` is the only entry point. It leaves no process running, and its exit code is the verdict.
 
-    messages, sample        the work: the file and its lines
-    message_queue           the at-least-once queue in the director's process
-    books                   the ledger, and the naive table of `without_fence`
-    worker, link            a worker process, and its messages to the director
-    worker_process          the same worker, seen from the director
-    director                starts everything and causes the accidents
-    scene, view, summary    what has happened, how it is shown, whether the promises were kept
+    handler, control                    the payment handlers with `once`, and without
+    provider, provider_*                the simulated payment provider, its process and its client
+    books                               the ledger, and the plain table of `without_fence`
+    messages, sample, message_queue     the message file and the at-least-once queue
+    worker, worker_process, link        a worker process and its connection to the director
+    faults, injection                   when handlers fail, and how
+    stage, director                     start the processes and cause the faults
+    scene, view                         the state of the run and its live display
+    reconciliation, summary, report     compare the books, decide the verdict, print it
 """
 
 from __future__ import annotations
@@ -31,14 +32,22 @@ def run_demo(
     json_output: bool = False,
     seed: int | None = None,
     ui: bool = False,
+    without_once: bool = False,
 ) -> int:
     """Run the demo and return its exit code.
 
-    `messages` is a file (JSON Lines or CSV), None the sample. `seed` fixes the random choices of the demo itself, though not the
-    order in which processes run. `ui`: for people who watch it in the console; the cluster then runs until Ctrl-C.
+    Args:
+        messages: A JSON Lines or CSV file. None uses the sample.
+        workers: The number of worker processes.
+        without_fence: Replace the ledger by a table without fences or a unique payment key.
+        json_output: Print one JSON object instead of the report.
+        seed: Fixes the fault schedule, but not the order in which processes run.
+        ui: Run slowly, and keep the cluster for the console until Ctrl-C.
+        without_once: Use handlers built from `lock` and `complete`.
 
-    0: every promise was kept; 1: one was broken, or the demo could not continue; 2: the arguments or the file are no good; 130 or
-    143: interrupted.
+    Returns:
+        0 if every check passed, 1 if one failed or the demo could not continue, 2 for invalid arguments or an unusable file,
+        and 128 plus the signal's number if interrupted.
     """
     from holdfast_coordinator.demo.stage import run
 
@@ -49,4 +58,5 @@ def run_demo(
         json_output=json_output,
         seed=seed,
         ui=ui,
+        without_once=without_once,
     )

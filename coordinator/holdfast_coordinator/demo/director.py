@@ -1,10 +1,8 @@
-"""The director of the demo: starts the cluster and the workers, hands out the messages, and causes the two accidents.
+"""The director of the demo: starts the workers, hands out the messages, and causes the faults.
 
-The rule: workers and nodes are real processes that do not know of the accidents. These are
-
-    * the leader of the cluster is killed (SIGKILL) at a random moment, and started again a little later;
-    * one worker is stopped (SIGSTOP) between its lock and its write, until the queue has delivered its message to another worker,
-      which has captured the payment; then it is continued, and its write reaches the books.
+    * Handlers raise, are cancelled and get SIGTERM at the steps that `faults` schedules.
+    * The leader of the cluster is killed (SIGKILL) at a random moment, and restarted.
+    * One worker is stopped (SIGSTOP) between its charge and its ledger write, until another worker has booked the payment.
 
 No wall clock decides anything, and every process that was started is ended by its id, also on Ctrl-C.
 """
@@ -13,14 +11,21 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
+
+import msgspec
 
 import holdfast
 from holdfast.errors import HoldfastError
 from holdfast_coordinator.demo import link
+from holdfast_coordinator.demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, FaultSchedule, Step
+from holdfast_coordinator.demo.link import Outcome, Report
 from holdfast_coordinator.demo.message_queue import Delivery, MessageQueue
+from holdfast_coordinator.demo.message_store import Message, Order
+from holdfast_coordinator.demo.provider import TEST_CUSTOMERS
 from holdfast_coordinator.demo.scene import Frozen, NodeLine, Scene, WorkerLine
 from holdfast_coordinator.demo.worker_process import WorkerProcess
 from holdfast_coordinator.local_cluster import LocalClusterError
@@ -29,7 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from holdfast_coordinator.demo.messages import Message
     from holdfast_coordinator.local_cluster import LocalCluster
 
 TTL_SECONDS: Final = 3.0
@@ -41,16 +45,21 @@ VISIBILITY_SECONDS: Final = 4.5
 WATCHED_TIMES: Final = 5
 """Both are so much longer for people who watch the console, and have to find the frozen worker there."""
 
-WATCHED_WORK_TIMES: Final = 4
+WATCHED_WORK_TIMES: Final = 8
 """And the work, so that it still goes on when the frozen worker writes."""
 
-HELD_DELAY_SECONDS: Final = 0.4
-FAULT_DELAY_SECONDS: Final = 0.25
-"""How long a message rests that met a held key, or a cluster without a leader."""
+RETRY_DELAY_SECONDS: Final = 0.3
+"""How long a message waits after a failed delivery."""
 
-WORK_SECONDS: Final = 12.0
-PROVIDER_SECONDS_MAX: Final = 0.3
-"""The pretended provider's mean answer: slow enough for the sample to take about `WORK_SECONDS`, and never slower."""
+LOOKUP_FAILURES_MAX: Final = 3
+"""After so many failed lookups, the messages of an order are dead-lettered. The order stays in doubt."""
+
+WORK_SECONDS: Final = 6.0
+PROVIDER_SECONDS_MAX: Final = 0.15
+"""The provider's latency: enough to watch the sample, and about `WORK_SECONDS` in total for a larger file."""
+
+PROVIDER_GRACE_SECONDS: Final = 0.7
+"""A provider call times out this long after its response was due."""
 
 FREEZE_SHARE: Final = (0.05, 0.15)
 """A worker is frozen when this share of the payments is captured, at random in the range: early, as it takes a few seconds."""
@@ -90,6 +99,7 @@ class Plan:
     without_fence: bool
     seed: int
     is_watched: bool = False
+    without_once: bool = False
 
     @property
     def times(self) -> int:
@@ -105,23 +115,35 @@ class Director:
     """Runs one demo on a cluster that is ready. `scene` is what others may look at meanwhile."""
 
     def __init__(
-        self, plan: Plan, cluster: LocalCluster, books_path: Path, changed: Callable[[Scene], None]
+        self,
+        plan: Plan,
+        cluster: LocalCluster,
+        books_path: Path,
+        provider_url: str,
+        changed: Callable[[Scene], None],
     ) -> None:
         """`changed(scene)` is called now and then, for a view."""
         self._plan = plan
         self._cluster = cluster
         self._books_path = books_path
+        self._provider_url = provider_url
         self._changed = changed
         self._queue = MessageQueue(
             plan.messages, visibility_seconds=VISIBILITY_SECONDS * plan.times
         )
         self._rng = random.Random(plan.seed)  # noqa: S311 - when accidents happen, no secret  # nosec B311
-        collects = {message.order for message in plan.messages if message.action == "collect"}
-        self._freeze_at = int(self._rng.uniform(*FREEZE_SHARE) * len(collects))
+        orders = {each.order for each in plan.messages if each.customer not in TEST_CUSTOMERS}
+        counts = Counter(order.action for order in orders)
+        steps = BODY_STEPS if plan.without_once else BODY_STEPS + RECOVERY_STEPS
+        self._schedule = FaultSchedule(counts, steps, self._rng)
+        self._freeze_at = int(self._rng.uniform(*FREEZE_SHARE) * counts["collect"])
         self._kill_at = int(self._rng.uniform(*KILL_SHARE) * len(plan.messages))
         self._workers: dict[str, WorkerProcess] = {}
         self._deliveries: dict[int, Delivery] = {}
-        self._recorded: set[tuple[str, str]] = set()
+        self._written: set[Order] = set()
+        self._done: dict[str, set[Order]] = {"collect": set(), "refund": set()}
+        self._lookup_failures: Counter[Order] = Counter()
+        self._last_failure = "none"
         self._frozen_passed = asyncio.Event()
         self._queue_changed = asyncio.Event()
         self._ended = False
@@ -133,21 +155,14 @@ class Director:
             len(plan.messages),
         )
 
-    @property
-    def rejected(self) -> tuple[Message, ...]:
-        """The messages that were refused for good."""
-        return tuple(self._plan.messages[index] for index in self._queue.rejected)
-
     async def run(self) -> None:
         """Show everything. Returns when every message is settled and both accidents are over. Raises `DemoError`."""
         self._last_progress = self._now()
+        failure = None
         try:
             async with asyncio.TaskGroup() as group:
                 observer = group.create_task(self._observe())
-                crew = [
-                    group.create_task(self._employ(name, n))
-                    for n, name in enumerate(self.scene.workers)
-                ]
+                crew = [group.create_task(self._employ(name)) for name in self.scene.workers]
                 leader = group.create_task(self._kill_and_restart_the_leader())
                 await self._until(lambda: self._queue.is_done)
                 await leader
@@ -159,15 +174,17 @@ class Director:
                 await asyncio.gather(*crew)
                 observer.cancel()
         except* (DemoError, LocalClusterError) as faults:
-            raise DemoError(_first_of(faults)) from None
+            failure = _first_of(faults)
         finally:
             for worker in list(self._workers.values()):
                 await worker.kill()
             self._changed(self.scene)
+        if failure is not None:
+            raise DemoError(failure)  # inside `except*`, Python 3.11.2 would wrap it in a group
 
     # -- the workers -----------------------------------------------------------------------------------------------------
 
-    async def _employ(self, name: str, number: int) -> None:
+    async def _employ(self, name: str) -> None:
         """Keep one worker at work until the end. One that dies is replaced, and what it had is delivered again."""
         while not self._ended:
             settings = link.WorkerSettings(
@@ -176,8 +193,9 @@ class Director:
                 books=str(self._books_path),
                 without_fence=self._plan.without_fence,
                 ttl_seconds=TTL_SECONDS * self._plan.times,
-                provider_seconds=self._plan.provider_seconds,
-                seed=self._plan.seed + number,
+                provider=self._provider_url,
+                provider_timeout_seconds=self._plan.provider_seconds + PROVIDER_GRACE_SECONDS,
+                without_once=self._plan.without_once,
             )
             worker = await WorkerProcess.start(settings, self._cluster.directory / f"{name}.log")
             self._workers[name] = worker
@@ -187,34 +205,27 @@ class Director:
                     await self._serve(worker)
                     gate.cancel()
             except* link.LinkClosed:
-                self._worker_died(name)
+                self._worker_ended(worker)
             await worker.finish()
             del self._workers[name]
 
     async def _serve(self, worker: WorkerProcess) -> None:
-        """Answer one worker until the queue has ended."""
+        """Hand messages to one worker until the queue has ended."""
         line = self.scene.workers[worker.name]
+        line.state, line.doing = "starting", ""
+        await worker.receive()
         while True:
-            request = await worker.next_request()
-            match request["op"]:
-                case "take":
-                    line.state, line.doing = "idle", ""
-                    delivery = await self._next_delivery(worker.name)
-                    if delivery is None:
-                        await worker.answer({"end": True})
-                        return
-                    line.state = "working"
-                    line.doing = f"{delivery.message.action} {delivery.message.payment}"
-                    body = link.message_to_json(delivery.message)
-                    await worker.answer({"delivery": delivery.number, "message": body})
-                case "ack":
-                    await worker.answer({"ok": self._ack(worker.name, request)})
-                case "nack":
-                    await worker.answer({"ok": self._nack(worker.name, request)})
-                case "event":
-                    self._note(worker.name, request)
-                case unknown:
-                    raise DemoError(f"worker {worker.name} said {unknown!r}")
+            line.state, line.doing = "idle", ""
+            delivery = await self._next_delivery(worker.name)
+            if delivery is None:
+                await worker.send({"end": True})
+                return
+            line.state = "working"
+            line.doing = f"{delivery.message.action} {delivery.message.payment}"
+            await worker.send({"delivery": delivery.number, "message": delivery.message})
+            report = msgspec.convert(await worker.receive(), Report)
+            self._note_late_write(worker.name, report)
+            self._settle(worker.name, report)
 
     async def _next_delivery(self, name: str) -> Delivery | None:
         while not self._ended:
@@ -232,60 +243,47 @@ class Director:
                 continue  # the moment has come at which a message is ready again
         return None
 
-    def _ack(self, name: str, request: dict[str, Any]) -> bool:
-        delivery = self._deliveries.pop(request["delivery"])
-        outcome = request["outcome"]
-        if outcome == "captured":
-            self.scene.captured += 1
-            self.scene.workers[name].captured += 1
+    def _settle(self, name: str, report: Report) -> None:
+        """Acknowledge, dead-letter or requeue a delivery."""
+        order = self._deliveries.pop(report.delivery).message.order
+        scene, now = self.scene, self._now()
+        scene.already_done += report.outcome is Outcome.ALREADY_DONE
+        scene.conflicting += report.outcome is Outcome.MISMATCH
+        if report.outcome is Outcome.LOOKUP_FAILED:
+            self._lookup_failures[order] += 1
+        if report.outcome in (Outcome.DONE, Outcome.ALREADY_DONE):
+            if order in self._done[order.action]:
+                scene.duplicates += 1
+            else:
+                self._done[order.action].add(order)
+                scene.captured += 1
+                scene.workers[name].captured += 1
+            self._queue.ack(report.delivery, now)
+        elif self._is_final(order, report.outcome):
+            scene.rejected += self._queue.reject(report.delivery, now, report.detail)
         else:
-            self.scene.duplicates += 1
-            self.scene.already_done += outcome == "already_done"
-            self.scene.conflicting += bool(request.get("differences"))
-        self._recorded.add(delivery.message.order)
-        self._look_at_frozen(name, delivery, outcome)
-        return self._progress(self._queue.ack(delivery.number, self._now()))
-
-    def _nack(self, name: str, request: dict[str, Any]) -> bool:
-        delivery = self._deliveries.pop(request["delivery"])
-        reason = request["reason"]
-        self._look_at_frozen(name, delivery, reason)
-        now = self._now()
-        # A refund may come before its collect; when no collect is left that could still come, it never will.
-        hopeless = reason == "not_captured" and not self._queue.open_messages(
-            (delivery.message.payment, "collect")
-        )
-        if hopeless or reason == "refused":
-            if self._queue.reject(delivery.number, now, request["detail"]):
-                self.scene.rejected[request["detail"]] += 1
-                return self._progress(True)
-            return False
-        self.scene.found_held += reason == "held"
-        delay = HELD_DELAY_SECONDS if reason in ("held", "not_captured") else FAULT_DELAY_SECONDS
-        given_back = self._queue.nack(delivery.number, now, delay)
+            self._last_failure = report.detail
+            self._queue.nack(report.delivery, now, RETRY_DELAY_SECONDS)
+        if self._queue.settled > scene.settled:
+            scene.settled, self._last_progress = self._queue.settled, now
         self._signal()
-        return given_back
 
-    def _note(self, name: str, event: dict[str, Any]) -> None:
-        match event["kind"]:
-            case "granted":
-                self.scene.granted += 1
-                self.scene.gaps.granted(self._now())
-                self._last_progress = self._now()
-            case "stale":
-                self.scene.stale_writes += 1
-                self.scene.tell(
-                    f"{name}: late write refused as STALE: fence {event['fence']}, but {event['highest']} has been seen"
-                )
-            case "lost":
-                self.scene.lost += 1
-                # Of its two locks either may be the first to be lost: that one's token would look like another fence.
-                self.scene.tell(f"{name}: lost its lock; its work was cancelled")
+    def _is_final(self, order: Order, outcome: Outcome) -> bool:
+        """Return whether it is useless to deliver a failed message again."""
+        if outcome is Outcome.NOT_COLLECTED:
+            collect = Order(order.payment, "collect")
+            return collect not in self._done["collect"] and not self._queue.open_messages(collect)
+        if outcome is Outcome.LOOKUP_FAILED:
+            return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
+        return outcome in (Outcome.DECLINED, Outcome.MISMATCH)
 
-    def _worker_died(self, name: str) -> None:
+    def _worker_ended(self, worker: WorkerProcess) -> None:
+        name = worker.name
         self.scene.workers[name].state = "dead"
         returned = self._queue.worker_gone(name, self._now())
         self._signal()
+        if worker.terminated:
+            return
         self.scene.workers_died += 1
         frozen = self.scene.frozen
         if frozen is not None and frozen.worker == name and frozen.late_write is None:
@@ -299,48 +297,62 @@ class Director:
     # -- the accidents ---------------------------------------------------------------------------------------------------
 
     async def _serve_gate(self, worker: WorkerProcess) -> None:
-        """Let every write pass but one."""
+        """Decide at each step of a worker's handler whether it continues, fails or is frozen."""
         try:
             while True:
                 waiting = await worker.next_at_gate()
-                delivery = self._deliveries[waiting["delivery"]]
-                if self._is_to_be_frozen(delivery):
-                    await self._freeze(worker, delivery, waiting["fence"])
-                else:
+                # None: the handler lost its lock and has reported, but its thread still asks.
+                delivery = self._deliveries.get(waiting["delivery"])
+                step = Step(waiting["step"])
+                if delivery is None:
                     await worker.open_gate()
+                elif step is Step.IN_WRITE:
+                    await self._pass_write(worker, delivery)
+                else:
+                    self._note_step(worker.name, delivery, step)
+                    await self._inject(worker, delivery, step)
         except link.LinkClosed:
             return  # the worker has ended, which the task that serves its link notices too
 
-    def _is_to_be_frozen(self, delivery: Delivery) -> bool:
-        order = delivery.message.order
-        if (
-            self.scene.frozen is not None
-            or delivery.message.action != "collect"
-            or order in self._recorded
-        ):
-            return False
-        recorded = sum(action == "collect" for _, action in self._recorded)
-        # Best is a payment with no duplicate in the queue: then it is the redelivery of this very message that overtakes.
-        patience_is_over = recorded >= 2 * self._freeze_at
-        return recorded >= self._freeze_at and (
-            patience_is_over or self._queue.open_messages(order) == 1
-        )
+    async def _inject(self, worker: WorkerProcess, delivery: Delivery, step: Step) -> None:
+        order, frozen = delivery.message.order, self.scene.frozen
+        fault = None
+        if frozen is None or frozen.delivery != delivery.number:  # that one must live to report
+            fault = self._schedule.take(order.action, step, len(self._done[order.action]))
+        await worker.open_gate(fault)
+        if fault is None:
+            return
+        if all(seen is not fault for _, seen in self.scene.faults):
+            self.scene.tell(f"{worker.name}: first {fault}, {step} ({order})")
+        self.scene.faults[step, fault] += 1
+        if fault is Fault.SIGTERM:
+            await worker.terminate()
 
-    async def _freeze(self, worker: WorkerProcess, delivery: Delivery, fence: int) -> None:
-        """time 0: stopped; time 1: its lease has ended, another has captured; time 2: continued, and it writes."""
+    async def _pass_write(self, worker: WorkerProcess, delivery: Delivery) -> None:
+        """Let every ledger write pass but one, which is the first write of its payment."""
+        order = delivery.message.order
+        if self.scene.frozen is None and order.action == "collect":
+            self._written.add(order)
+            if len(self._written) > self._freeze_at:
+                await self._freeze(worker, delivery)
+                return
+        await worker.open_gate()
+
+    async def _freeze(self, worker: WorkerProcess, delivery: Delivery) -> None:
+        """Stop a worker until its lease has ended and another worker has booked its payment."""
         message = delivery.message
         worker.freeze()
-        self.scene.frozen = Frozen(
-            worker.name, delivery.number, message.order, message.lock_key, fence
-        )
+        self.scene.frozen = Frozen(worker.name, delivery.number, message.order, message.lock_key)
         line = self.scene.workers[worker.name]
         line.state = "frozen"
         self.scene.tell(
-            f"{worker.name}: FROZEN (SIGSTOP) between lock (fence {fence}) and capture of {message.payment}"
+            f"{worker.name}: FROZEN (SIGSTOP) after charging {message.payment}, before booking it"
         )
         if self._plan.is_watched:
+            # The ledger reports a stale write under the first of the held keys in sorted order.
+            key = message.order.key if self._plan.without_once else message.lock_key
             console = f"{self._cluster.url(self._cluster.names[0])}/ui/"
-            self.scene.tell(f"see its lock: {console}#/lock/{quote(message.lock_key, safe='')}")
+            self.scene.tell(f"see its lock: {console}#/lock/{quote(key, safe='')}")
         await self._frozen_passed.wait()
         await (
             worker.open_gate()
@@ -349,27 +361,37 @@ class Director:
         line.state = "working"
         self.scene.tell(f"{worker.name}: woken up (SIGCONT), in the middle of its write")
 
-    def _look_at_frozen(self, name: str, delivery: Delivery, outcome: str) -> None:
-        """Notice that the frozen worker has been overtaken, and later what its own write came to."""
-        frozen = self.scene.frozen
-        if frozen is None:
+    def _note_step(self, name: str, delivery: Delivery, step: Step) -> None:
+        order, frozen = delivery.message.order, self.scene.frozen
+        if step in (Step.BEFORE_PROVIDER, Step.BEFORE_LOOKUP):
+            self.scene.gaps.granted(self._now())
+        if step is Step.AFTER_RECOVERY_WRITE:
+            self.scene.recovered.add(order)
+        if frozen is None or frozen.order != order or frozen.overtaken_by is not None:
             return
-        if delivery.number == frozen.delivery:
-            frozen.late_write = outcome
-            if outcome == "captured" and frozen.overtaken_by is not None:
-                self.scene.tell(
-                    f"{name}: late write ACCEPTED: {delivery.message.payment} is captured a second time"
-                )
-        elif (
-            delivery.message.order == frozen.order
-            and frozen.overtaken_by is None
-            and outcome == "captured"
-        ):
+        if step in (Step.AFTER_WRITE, Step.AFTER_RECOVERY_WRITE):
             frozen.overtaken_by = name
+            how = "charged it AGAIN" if step is Step.AFTER_WRITE else "found the charge"
             self.scene.tell(
-                f"{name}: captured {delivery.message.payment} in place of the frozen {frozen.worker}"
+                f"{name}: took {order.payment} over from {frozen.worker}, {how} and booked it"
             )
             self._frozen_passed.set()
+
+    def _note_late_write(self, name: str, report: Report) -> None:
+        if report.stale is not None:
+            fence, highest = report.stale
+            self.scene.stale_writes += 1
+            self.scene.tell(
+                f"{name}: late write refused as STALE: fence {fence}, but {highest} has been seen"
+            )
+        frozen = self.scene.frozen
+        if frozen is None or frozen.delivery != report.delivery:
+            return
+        if report.booked:
+            frozen.late_write = "captured"
+            self.scene.tell(f"{name}: late write ACCEPTED: {frozen.order.payment} is booked twice")
+        else:
+            frozen.late_write = "stale" if report.stale else "failed"
 
     def _is_leader_to_be_killed(self) -> bool:
         """People who watch see one accident after the other."""
@@ -417,7 +439,9 @@ class Director:
                 self.scene.gaps.work_is_there(self._queue.has_work_besides(key), self._now())
                 self._changed(self.scene)
                 if self._now() - self._last_progress > STALL_SECONDS_MAX:
-                    raise DemoError(f"nothing has happened for {STALL_SECONDS_MAX:.0f} seconds")
+                    raise DemoError(
+                        f"no message was settled for {STALL_SECONDS_MAX:.0f} seconds; last failure: {self._last_failure}"
+                    )
                 await asyncio.sleep(OBSERVE_SECONDS)
 
     def _see_node(self, name: str, answer: holdfast.ClusterInfo | HoldfastError | None) -> None:
@@ -432,12 +456,6 @@ class Director:
         """Wait for a condition that only the queue's changes can make true."""
         while not condition():
             await self._queue_changed.wait()
-
-    def _progress(self, settled: bool) -> bool:
-        self.scene.settled = self._queue.settled
-        self._last_progress = self._now()
-        self._signal()
-        return settled
 
     def _signal(self) -> None:
         """Wake up everybody who waits for a change of the queue."""

@@ -1,25 +1,26 @@
 """The messages between a worker and the director: one JSON object a line, over a socket pair that the worker inherits.
 
-The rule: the worker asks or reports, the director answers. There is no address and no port, so no other process can connect. If
-either process ends, the other one reads the end of the stream.
+There is no port, so no other process can connect. If either process ends, the other one reads the end of the stream.
 
-    director -> worker  {"settings": {...}}                                             once, at the start
-    worker -> director  {"op": "take"}                             <- {"delivery": 7, "message": {...}}, or {"end": true}
-                        {"op": "ack" | "nack", "delivery": 7, ...}  <- {"ok": true}; false: that delivery had ended
-                        {"op": "event", "kind": ...}               nothing
-    gate: a second pair, which the worker's writing THREAD uses, blocking: "I am about to write" <- "go on"
+    link   director: {"settings": {...}}                 worker: {"ready": true}
+           director: {"delivery": 7, "message": {...}}   worker: a `Report`
+           director: {"end": true}
+    gate   worker: {"delivery": 7, "step": ...}          director: {"fault": ...}
 
-At the gate the director stops a worker at the worst moment: after the lock, before the write, in a thread that cannot be
-cancelled.
+The gate is a second, blocking pair, so that the thread of a ledger write can use it too.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+import threading
+from dataclasses import dataclass
+from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_coordinator.demo.messages import Message
+import msgspec
+
+from holdfast_coordinator.demo.faults import Fault, Step
 
 if TYPE_CHECKING:
     import asyncio
@@ -38,8 +39,34 @@ class WorkerSettings:
     books: str
     without_fence: bool
     ttl_seconds: float
-    provider_seconds: float
-    seed: int
+    provider: str
+    provider_timeout_seconds: float
+    without_once: bool
+
+
+class Outcome(StrEnum):
+    """How the handler of a delivery ended."""
+
+    DONE = auto()
+    ALREADY_DONE = auto()
+    DECLINED = auto()
+    MISMATCH = auto()
+    NOT_COLLECTED = auto()
+    LOOKUP_FAILED = auto()
+    RETRY = auto()
+
+
+@dataclass
+class Report:
+    """A worker's report on one delivery."""
+
+    delivery: int
+    outcome: Outcome
+    detail: str
+    booked: bool = False
+    """Whether the books accepted a write."""
+    stale: tuple[int, int] | None = None
+    """The fence of a refused write, and the highest fence that the ledger had seen."""
 
 
 class LinkClosed(Exception):
@@ -60,29 +87,31 @@ async def receive(reader: asyncio.StreamReader) -> dict[str, Any]:
     return answer
 
 
-async def send(writer: asyncio.StreamWriter, body: dict[str, Any]) -> None:
+async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | Report) -> None:
     """Send one object. Raises `LinkClosed`."""
     try:
-        writer.write(json.dumps(body).encode() + b"\n")
+        writer.write(msgspec.json.encode(body) + b"\n")
         await writer.drain()
     except ConnectionError as error:
         raise LinkClosed(str(error)) from None
 
 
-def pass_gate(gate: socket.socket, delivery: int, fence: int) -> None:
-    """Say that the write comes next, and block until the director lets it. Raises `LinkClosed`."""
-    try:
-        gate.sendall(json.dumps({"delivery": delivery, "fence": fence}).encode() + b"\n")
-        answer = gate.recv(LINE_BYTES_MAX)
-    except ConnectionError as error:
-        raise LinkClosed(str(error)) from None
-    if not answer:
-        raise LinkClosed("the stream has ended")
+class GateClient:
+    """The worker's end of the gate."""
 
+    def __init__(self, gate: socket.socket) -> None:
+        self._socket = gate
+        self._lock = threading.Lock()  # the thread of a cancelled handler may still be waiting
 
-def message_to_json(message: Message) -> dict[str, Any]:
-    return asdict(message)
-
-
-def message_from_json(body: dict[str, Any]) -> Message:
-    return Message(**body)
+    def ask(self, delivery: int, step: Step) -> Fault | None:
+        """Report a step, and block until the director answers with a fault or None. Raises `LinkClosed`."""
+        request = msgspec.json.encode({"delivery": delivery, "step": step})
+        try:
+            with self._lock:
+                self._socket.sendall(request + b"\n")
+                answer = self._socket.recv(LINE_BYTES_MAX)
+        except ConnectionError as error:
+            raise LinkClosed(str(error)) from None
+        if not answer:
+            raise LinkClosed("the stream has ended")
+        return msgspec.json.decode(answer, type=dict[str, Fault | None])["fault"]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_coordinator.demo.messages import Message
+    from holdfast_coordinator.demo.message_store import Message, Order
 
 
 @dataclass(frozen=True)
@@ -108,8 +108,8 @@ class MessageQueue:
             times.append(self._delayed[0][0])
         return min(times, default=None)
 
-    def open_messages(self, order: tuple[str, str]) -> int:
-        """How many unsettled messages ask for this payment and action?"""
+    def open_messages(self, order: Order) -> int:
+        """Count the unsettled messages that ask for this order."""
         return self._open_orders[order]
 
     def has_work_besides(self, lock_key: str | None) -> bool:

@@ -1,7 +1,8 @@
 """Stores many messages in little memory, and checks that they agree with each other.
 
-Rule: two messages about one payment must have the same customer and currency, and the same amount for each action. Then they are
-deliveries of one order. Otherwise one of them has the id of another payment, and treating it as a duplicate would lose money.
+Rule: two messages about one payment must have the same customer and currency, and the same amount for each action and refund id.
+Then they are deliveries of one order.
+Otherwise one of them has the id of another payment, and treating it as a duplicate would lose money.
 `messages` has already brought them into one spelling, and they are never changed.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, overload
+from typing import Final, NamedTuple, overload
 
 CONFLICTS_KEPT_MAX: Final = 3
 """So many are told; all are counted."""
@@ -21,30 +22,52 @@ _GROUPS: Final = 4
 _BETWEEN: Final = "\0"
 
 
+DEFAULT_REFUND_ID: Final = "default"
+"""The id of a refund whose message has none."""
+
+
+class Order(NamedTuple):
+    """A movement of money that must happen once, however many messages ask for it."""
+
+    payment: str
+    action: str
+    refund_id: str = ""
+
+    def __str__(self) -> str:
+        if self.refund_id in ("", DEFAULT_REFUND_ID):
+            return f"{self.action} {self.payment}"
+        return f"refund {self.refund_id} of {self.payment}"
+
+    @property
+    def key(self) -> str:
+        """The key under which the handlers record this order."""
+        if self.action == "collect":
+            return f"payments/{self.payment}/collect"
+        return f"payments/{self.payment}/refunds/{self.refund_id}"
+
+
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One order to move money. Two messages with the same `payment` and `action` are deliveries of the same order."""
+    """A request to collect or refund an amount, in minor units."""
 
     payment: str
     customer: str
     action: str
     amount: int
     currency: str
+    refund_id: str = ""
 
     @property
-    def order(self) -> tuple[str, str]:
-        """What must happen once, however many messages ask for it."""
-        return (self.payment, self.action)
-
-    @property
-    def order_key(self) -> str:
-        """Under which the cluster remembers that this order is done. Not the customer's: other orders of the customer are not."""
-        return f"orders/{self.payment}/{self.action}"
+    def order(self) -> Order:
+        """The order that this message and its duplicates ask for."""
+        if self.action == "collect":
+            return Order(self.payment, self.action)
+        return Order(self.payment, self.action, self.refund_id or DEFAULT_REFUND_ID)
 
     @property
     def lock_key(self) -> str:
-        """Two orders of one customer and one action never run at the same time."""
-        return f"payments/{self.customer}/{self.action}"
+        """The key that serializes the orders of one customer."""
+        return f"customers/{self.customer}"
 
     @property
     def terms(self) -> str:
@@ -80,8 +103,8 @@ class Messages(Sequence[Message]):
             return tuple(self[each] for each in range(*index.indices(len(self))))
         place = range(len(self))[index]
         written = self._bytes[self._ends[place] : self._ends[place + 1]].decode()
-        payment, customer, action, amount, currency = written.split(_BETWEEN)
-        return Message(payment, customer, action, int(amount), currency)
+        payment, customer, action, amount, currency, *refund_id = written.split(_BETWEEN)
+        return Message(payment, customer, action, int(amount), currency, *refund_id)
 
     def __iter__(self) -> Iterator[Message]:
         return map(self.__getitem__, range(len(self)))
@@ -121,7 +144,7 @@ def conflicts(messages: Messages, looks: array[int]) -> tuple[list[Conflict], in
     for group in range(_GROUPS):
         first_of: dict[int, int] = {}
         # Orders that are not the first of their payment: refunds, and ids that only look alike.
-        first_of_order: dict[tuple[str, str], int] = {}
+        first_of_order: dict[Order, int] = {}
         for place, look_ in enumerate(looks):
             if look_ % _GROUPS != group:
                 continue
@@ -150,9 +173,11 @@ def _reason(first: Message, second: Message) -> str | None:
     if first.payment == second.payment:
         if first.customer != second.customer or first.currency != second.currency:
             return "one payment has one customer and one currency"
-        if first.action == second.action and first.amount != second.amount:
-            return f"one payment has one {second.action} with one amount"
-        return None
+        if first.order != second.order or first.amount == second.amount:
+            return None
+        if second.action == "refund":
+            return "refunds of different amounts need different values of refund_id"
+        return "one payment has one collect with one amount"
     if first.payment.casefold().lstrip("0") != second.payment.casefold().lstrip("0"):
         return None  # two ids with one hash
     same = (first.customer, first.action, first.amount, first.currency) == (

@@ -3,7 +3,8 @@
 The rule: a malformed record is reported with its line, skipped, and counted. If the whole file is in doubt, a `MessagesError` has
 the line, the value and what to do: amounts that are not in minor units, ids that a spreadsheet has changed, two messages that
 contradict each other. A message has `payment_id`, `customer`, `action` (collect or refund), `amount` (an integer of minor units)
-and `currency`; other columns are ignored. `tables` reads the formats; nothing here knows locks or ledgers.
+and `currency`. An optional `refund_id` distinguishes the refunds of one payment. Other columns are ignored.
+`tables` reads the formats; nothing here knows locks or ledgers.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ NAME_BYTES_MAX: Final = 256
 
 CUSTOMER_BYTES_MAX: Final = 200
 """Of a customer: with what stands around it in `lock_key`, within the 512 bytes of a key, and within the ledger's limit."""
+
+REFUND_ID_BYTES_MAX: Final = 200
+"""Together with a payment id, a refund id must fit the 512 bytes of a key."""
 
 AMOUNT_MINOR_MAX: Final = 10**12
 """The ledger's limit."""
@@ -89,7 +93,7 @@ def read_messages(path: Path, progress: Callable[[float], None] | None = None) -
     Raises `MessagesError` if it cannot be read, holds more than `MESSAGES_MAX` messages, or cannot be what its owner meant.
     """
     try:
-        with tables.opened(path, FIELDS) as table:
+        with tables.opened(path, FIELDS, optional="refund_id") as table:
             if table.has_more_lines_than(MESSAGES_MAX):
                 raise _TooMany
             return _Judge(table, progress).judged()
@@ -119,7 +123,7 @@ class _Judge:
         self._messages = Messages()
         self._lines = array("Q")
         self._looks = array("q")
-        self._ids = {name: Ids(name) for name in ("payment_id", "customer")}
+        self._ids = {name: Ids(name) for name in ("payment_id", "customer", "refund_id")}
         self._malformed: list[Malformed] = []
         self._malformed_count = 0
 
@@ -143,13 +147,14 @@ class _Judge:
             if isinstance(cells, str):
                 self._skip(line, cells)
                 continue
-            payment, customer, action, amount, currency = cells
+            payment, customer, action, amount, currency, refund_id = cells
             try:
                 written = f"{payment}\0{customer}\0{action}\0{amount}\0{currency}"
                 if (
                     type(payment) is not str
                     or type(customer) is not str
                     or (is_typed and type(amount) is not int)
+                    or refund_id not in (None, "")
                     or is_plain(written) is None
                 ):
                     payment, customer, written = self._looked_at(line, cells)
@@ -174,7 +179,7 @@ class _Judge:
     def _looked_at(self, line: int, cells: Sequence[object]) -> tuple[str, str, str]:
         """Payment, customer, and the message as it is kept. Raises ValueError that names the field, and `_Doubt`."""
         is_typed = self._table.is_typed
-        seen = [_seen(cell, is_typed=is_typed) for cell in cells]
+        *seen, refund_id = [_seen(cell, is_typed=is_typed) for cell in cells]
         for name, cell in zip(FIELDS, seen, strict=True):
             if cell is None or (cell == "" and not is_typed):
                 raise ValueError(f"{name}: missing")
@@ -187,7 +192,13 @@ class _Judge:
             raise ValueError(f"action: {' or '.join(ACTIONS)} is needed")
         payment = _name(line, "payment_id", payment, NAME_BYTES_MAX)
         customer = _name(line, "customer", customer, CUSTOMER_BYTES_MAX)
-        return payment, customer, joined(payment, customer, action.lower(), minor, currency.upper())
+        written = joined(payment, customer, action.lower(), minor, currency.upper())
+        if action.lower() == "refund" and refund_id not in (None, ""):
+            text = str(refund_id) if type(refund_id) is int else refund_id
+            refund_id = _name(line, "refund_id", text, REFUND_ID_BYTES_MAX)
+            self._ids["refund_id"].see(line, refund_id)
+            written += f"\0{refund_id}"
+        return payment, customer, written
 
     def _compare(self) -> None:
         found, count = conflicts(self._messages, self._looks)

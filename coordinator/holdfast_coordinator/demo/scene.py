@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.demo.faults import Fault, Step
+    from holdfast_coordinator.demo.message_store import Order
 
 STORY_LINES_KEPT: Final = 8
 """What fits below the tables of the live view."""
@@ -54,7 +58,7 @@ class NodeLine:
 
 @dataclass
 class WorkerLine:
-    """A worker as the view shows it. `state`: idle, working, frozen, dead."""
+    """A worker as the view shows it. `state`: idle, working, frozen, starting, dead."""
 
     state: str = "idle"
     doing: str = ""
@@ -67,12 +71,11 @@ class Frozen:
 
     worker: str
     delivery: int
-    order: tuple[str, str]
+    order: Order
     lock_key: str
-    fence: int
     overtaken_by: str | None = None
     late_write: str | None = None
-    """`stale`, `captured` or `duplicate`, once the worker has been woken up; `died` if it never could be."""
+    """`stale`, `captured` or `failed`, once the worker has been woken up; `died` if it never could be."""
 
 
 @dataclass
@@ -83,17 +86,17 @@ class Scene:
     workers: dict[str, WorkerLine]
     messages: int
     gaps: GrantGaps = field(default_factory=GrantGaps)
-    granted: int = 0
     captured: int = 0
     duplicates: int = 0
     already_done: int = 0
     """Duplicates that the cluster answered from a done record, without a lock and without a look at the books."""
     stale_writes: int = 0
-    found_held: int = 0
-    lost: int = 0
     settled: int = 0
     redelivered: int = 0
-    rejected: Counter[str] = field(default_factory=Counter)
+    rejected: int = 0
+    faults: Counter[tuple[Step, Fault]] = field(default_factory=Counter)
+    recovered: set[Order] = field(default_factory=set)
+    """Orders that `recover` found at the provider."""
     conflicting: int = 0
     """Duplicates that asked for another amount, currency or customer than the one that was recorded."""
     workers_died: int = 0

@@ -13,20 +13,27 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rich.console import Console
 
+import holdfast
 from holdfast.runtime.signals import answered
+from holdfast_coordinator.demo import handler
 from holdfast_coordinator.demo.books import FencedBooks, NaiveBooks
 from holdfast_coordinator.demo.director import DemoError, Director, Plan
-from holdfast_coordinator.demo.messages import Intake, MessagesError, read_messages
+from holdfast_coordinator.demo.messages import MESSAGES_MAX, Intake, MessagesError, read_messages
+from holdfast_coordinator.demo.provider import TEST_CUSTOMERS
+from holdfast_coordinator.demo.provider_client import NoResponse, ProviderClient
+from holdfast_coordinator.demo.provider_server import run_provider
+from holdfast_coordinator.demo.reconciliation import reconcile
+from holdfast_coordinator.demo.report import show_summary
 from holdfast_coordinator.demo.sample import SAMPLE_FILE
-from holdfast_coordinator.demo.summary import Summary, summarise
-from holdfast_coordinator.demo.view import View, show_malformed, show_summary
+from holdfast_coordinator.demo.summary import Summary
+from holdfast_coordinator.demo.view import View, show_malformed
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 
 if TYPE_CHECKING:
@@ -70,6 +77,7 @@ def run(
     json_output: bool,
     seed: int | None,
     ui: bool = False,
+    without_once: bool = False,
 ) -> int:
     """See `holdfast_coordinator.demo.run_demo`."""
     out, err = _Output(), Console(stderr=True)
@@ -91,12 +99,21 @@ def run(
             f"{messages}: {found} in it, so there is nothing to show", markup=False, soft_wrap=True
         )
         return 2
+    if all(each.customer in TEST_CUSTOMERS for each in intake.messages if each.action == "collect"):
+        err.print(
+            f"{messages}: every collect is for a test customer; add one that can succeed",
+            markup=False,
+            soft_wrap=True,
+        )
+        return 2
     chosen = secrets.randbits(32) if seed is None else seed
-    plan = Plan(intake.messages, workers, without_fence, chosen, is_watched=ui)
+    plan = Plan(
+        intake.messages, workers, without_fence, chosen, is_watched=ui, without_once=without_once
+    )
     directory = Path(tempfile.mkdtemp(prefix="holdfast-demo-"))
     try:
         summary = asyncio.run(_run_until_signalled(plan, intake, directory, view, out))
-    except (DemoError, LocalClusterError) as error:
+    except (DemoError, LocalClusterError, NoResponse, holdfast.HoldfastError) as error:
         err.print(
             f"the demo could not continue: {error}\nwhat the processes wrote is in {directory}",
             markup=False,
@@ -110,11 +127,21 @@ def run(
         out.file.write(json.dumps(summary.as_json() | {"seed": plan.seed}) + "\n")
     else:
         show_summary(out, summary)
-    if summary.ok or without_fence:
+        view.say(_closing_words(plan))
+    if summary.ok or without_fence or without_once:
         shutil.rmtree(directory, ignore_errors=True)
     else:
         err.print(f"what the processes wrote is in {directory}", markup=False, soft_wrap=True)
     return 0 if summary.ok else 1
+
+
+def _closing_words(plan: Plan) -> str:
+    if plan.without_once or plan.without_fence:
+        return "\nThis run is a control and is expected to fail. Compare with: holdfast demo"
+    return (
+        f"\nThe handlers: {handler.__file__}\n"
+        "See a plain lock charge twice under these faults: holdfast demo --without-once"
+    )
 
 
 async def _until_cancelled() -> None:
@@ -167,28 +194,48 @@ async def _run_until_signalled(
 
 async def _play(plan: Plan, intake: Intake, directory: Path, view: View) -> Summary:
     path = directory / "books.db"
-    books: Books
-    if plan.without_fence:
-        naive = NaiveBooks(path)
-        naive.create()
-        books = naive
-    else:
-        books = FencedBooks(path)
-    try:
+    books: Books = NaiveBooks(path) if plan.without_fence else FencedBooks(path)
+    handlers = "`lock` and `complete`" if plan.without_once else "`once`"
+    with closing(books):
         view.say(
-            f"starting a cluster of three nodes and {plan.workers} workers (seed {plan.seed}) in {directory}"
+            f"Running {len(plan.messages)} payment messages through {handlers} (seed {plan.seed})."
         )
-        async with LocalCluster(directory / "cluster") as cluster:
-            director = Director(plan, cluster, path, view.update)
+        view.say(f"Starting 3 nodes, a payment provider and {plan.workers} workers in {directory}")
+        limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
+        async with (
+            run_provider(plan.provider_seconds, directory / "provider.log") as provider_url,
+            LocalCluster(directory / "cluster", settings=limits) as cluster,
+        ):
+            provider = ProviderClient(provider_url)
+            await provider.statement()  # wait until it has started
+            director = Director(plan, cluster, path, provider_url, view.update)
             if plan.is_watched:
                 view.say(f"watch it at {cluster.url(cluster.names[0])}/ui/")
             with view:
                 await director.run()
+            statement = await provider.statement()
+            in_doubt = await _list_keys_in_doubt(cluster.endpoints)
             if plan.is_watched:
                 view.say(
                     "the cluster runs on for the console; Ctrl-C ends it and shows the figures"
                 )
                 await _until_cancelled()
-        return summarise(intake, director.scene, books, director.rejected)
-    finally:
-        books.close()
+        findings = reconcile(plan.messages, statement, books.movements(), in_doubt)
+        return Summary(
+            director.scene,
+            findings,
+            books.is_balanced(),
+            statement.timeouts,
+            intake.malformed_count,
+        )
+
+
+async def _list_keys_in_doubt(endpoints: str) -> set[str]:
+    keys: set[str] = set()
+    after = None
+    async with holdfast.connect(endpoints) as client:
+        while True:
+            page = await client.closures(by="in_doubt", after=after)
+            keys.update(each.key for each in page.closed)
+            if (after := page.next) is None:
+                return keys

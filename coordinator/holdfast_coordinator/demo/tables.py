@@ -12,6 +12,7 @@ import io
 import json
 import re
 from contextlib import contextmanager
+from functools import lru_cache
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
@@ -65,14 +66,15 @@ class Refused(Exception):
 class Table:
     """An open file of records. `is_typed`: numbers are numbers, as JSON has them; else every value is text."""
 
-    def __init__(self, file: BinaryIO, path: Path, columns: Sequence[str]) -> None:
-        """Raises `Refused`."""
+    def __init__(self, file: BinaryIO, path: Path, columns: Sequence[str], optional: str) -> None:
+        """Detect the format. The `optional` column is the last cell of each record. Raises `Refused`."""
         self._file = file
         self._size = max(1, file.seek(0, io.SEEK_END))
         file.seek(0)
         if self._size > FILE_BYTES_MAX:
             raise Refused(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
         self._columns = tuple(columns)
+        self._optional = optional
         head = file.read(_HEAD_BYTES)
         file.seek(0)
         self._text = io.TextIOWrapper(
@@ -80,7 +82,7 @@ class Table:
         )
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
-        self._header = _find_header(beginning, self._columns)
+        self._header = _find_header(beginning, self._columns, optional)
         first = beginning.lstrip()[:1]
         self.is_typed = not isinstance(self._header, _Header) and (
             first in ("[", "{") or path.suffix.lower() in _JSON_NAMES
@@ -129,7 +131,7 @@ class Table:
                 found = _decode_json(line)
                 # As many names as the object has members: none stands twice, and none is within another.
                 if line.count('":') == len(found) and '" ' not in line and "\t" not in line:
-                    yield number, pick(found)
+                    yield number, self._with_optional(pick(found), found)
                     continue
             except (ValueError, TypeError, KeyError, RecursionError):
                 pass  # looked at below, where the reason is found
@@ -148,14 +150,23 @@ class Table:
             return "not a JSON object"
         members = dict(found)
         if len(members) == len(found) and all(map(members.__contains__, self._columns)):
-            return [members[column] for column in self._columns]
+            return self._with_optional([members[column] for column in self._columns], members)
         members = {}
         for name, value in found:
             column = _column(name)
-            if column in members and column in self._columns:
+            if column in members and column in (*self._columns, self._optional):
                 return f"{column}: stands twice"
             members[column] = value
-        return [members.get(column) for column in self._columns]
+        return [members.get(column) for column in (*self._columns, self._optional)]
+
+    def _with_optional(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
+        """Append the optional member, under any spelling of its name, to the required cells."""
+        if len(members) == len(cells):
+            return (*cells, None)
+        values = [value for name, value in members.items() if _column(name) == self._optional]
+        if len(values) > 1:
+            return f"{self._optional}: stands twice"
+        return (*cells, values[0] if values else None)
 
     def _json_values(self) -> Iterator[tuple[int, Cells]]:
         """An array, or objects that go over several lines: read piece by piece, however long it is."""
@@ -210,7 +221,7 @@ class Table:
                     number, read = header.line + read + 1, reader.line_num
                     if len(cells) == width:
                         if any(picked := pick(cells)):
-                            yield number, picked
+                            yield number, picked + header.absent
                     elif any(map(str.strip, cells)):
                         yield number, _fitted(cells, header)
             except csv.Error:
@@ -235,14 +246,16 @@ class _Header:
         self.line = line
         self.separator = separator
         self.width = len(names)
-        self.places = [names.index(column) for column in columns]
+        self.places = [names.index(column) for column in columns if column in names]
+        self.absent = (None,) * (len(columns) - len(self.places))
+        """The cell of the optional column, if the file does not have that column."""
 
 
 @contextmanager
-def opened(path: Path, columns: Sequence[str]) -> Iterator[Table]:
+def opened(path: Path, columns: Sequence[str], optional: str) -> Iterator[Table]:
     """Raises `Refused` and OSError."""
     with path.open("rb") as file:
-        yield Table(file, path, columns)
+        yield Table(file, path, columns, optional)
 
 
 def _encoding(head: bytes) -> str:
@@ -255,7 +268,7 @@ def _encoding(head: bytes) -> str:
         raise Refused(str(error)) from None
 
 
-def _find_header(beginning: str, columns: Sequence[str]) -> _Header | Refused:
+def _find_header(beginning: str, columns: Sequence[str], optional: str) -> _Header | Refused:
     """Where the columns are named; else what to tell of the line that comes nearest to it."""
     lines = beginning.splitlines()[:HEADER_LINES_MAX]
     nearest: tuple[int, int, list[str]] = (0, 1, list(columns))
@@ -272,13 +285,14 @@ def _find_header(beginning: str, columns: Sequence[str]) -> _Header | Refused:
                 nearest = (len(columns) - len(missing), number, missing)
             if missing:
                 continue
-            twice = next((column for column in columns if names.count(column) > 1), None)
+            known = (*columns, optional)
+            twice = next((column for column in known if names.count(column) > 1), None)
             if twice is not None:
                 raise Refused(f"the column {twice} stands twice; keep the right one", number)
             above = [_cells(each, separator) for each in lines[: number - 1]]
             if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in above):
                 raise Refused("the header stands below data; move it to the top", number)
-            return _Header(number, separator, names, columns)
+            return _Header(number, separator, names, known)
     _, number, missing = nearest
     first = next((number for number, line in enumerate(lines, 1) if line.strip()), 1)
     detail = f"the header lacks {', '.join(missing)}; the first line names the columns: {','.join(columns)}"
@@ -292,6 +306,7 @@ def _cells(line: str, separator: str) -> list[str]:
         return []
 
 
+@lru_cache(maxsize=256)
 def _column(name: str) -> str:
     """`Payment ID` and `payment_id` name one column."""
     return _BETWEEN_WORDS.sub("_", spelling.as_seen(name).casefold())
@@ -302,7 +317,8 @@ def _fitted(cells: list[str], header: _Header) -> Cells:
     if any(map(str.strip, cells[header.width :])):
         detail = f"{len(cells)} fields where the header has {header.width}"
         return f"{detail}; a cell with {header.separator!r} in it stands in quotation marks"
-    return [cells[place] if place < len(cells) else None for place in header.places]
+    picked = [cells[place] if place < len(cells) else None for place in header.places]
+    return (*picked, *header.absent)
 
 
 def _numbered(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:

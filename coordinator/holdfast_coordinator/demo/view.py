@@ -1,4 +1,4 @@
-"""The output of the demo: live tables on a terminal, plain lines elsewhere, the summary at the end.
+"""The output of the demo: live tables on a terminal, plain lines elsewhere.
 
 The rule: it reads the scene and writes to a console. Names from the messages are shown as they are, never as markup.
 """
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.demo.messages import Intake
     from holdfast_coordinator.demo.scene import Scene
-    from holdfast_coordinator.demo.summary import Summary
 
 STYLES: Final = {
     "leader": "bold green",
@@ -85,9 +84,8 @@ class View:
 
 def _progress(scene: Scene) -> str:
     return (
-        f"{scene.settled}/{scene.messages} messages settled, {scene.captured} captured, "
-        f"{scene.duplicates} duplicates ignored ({scene.already_done} were done already), "
-        f"{scene.stale_writes} stale writes refused"
+        f"{scene.settled}/{scene.messages} messages settled, {scene.captured} orders done, "
+        f"{scene.faults.total()} faults"
     )
 
 
@@ -100,7 +98,7 @@ def render(scene: Scene) -> RenderableType:
         state = Text(node.state, style=STYLES.get(node.state, ""))
         nodes.add_row(name, state, str(node.term or ""), str(node.applied_index or ""))
     workers = Table(title="workers", title_justify="left", box=None, pad_edge=False)
-    for heading in ("worker", "state", "doing", "captured"):
+    for heading in ("worker", "state", "doing", "done"):
         workers.add_column(heading, no_wrap=True)
     # Stable, so in their order but for those to whom something has happened.
     eventful = sorted(
@@ -140,30 +138,3 @@ def show_malformed(view: View, intake: Intake) -> None:
     hidden = intake.malformed_count - len(intake.malformed)
     if hidden:
         view.say(f"and {hidden} more malformed lines")
-
-
-def show_summary(console: Console, summary: Summary) -> None:
-    """Print the figures and the promises."""
-    table = Table(box=None, show_header=False, pad_edge=False)
-    for name, value in summary.figures.items():
-        table.add_row(name.replace("_", " "), Text(_shown(value)))
-    console.print()
-    console.print(table)
-    for what, times in summary.twice:
-        console.print(Text(f"  {what}: {times} times", style="bold red"))
-    console.print()
-    for promise, kept in summary.promises:
-        console.print(
-            Text(
-                f"{'kept  ' if kept else 'BROKEN'}  {promise}",
-                style="green" if kept else "bold red",
-            )
-        )
-
-
-def _shown(value: float | str | bool | None) -> str:
-    if value is None:
-        return "-"
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)

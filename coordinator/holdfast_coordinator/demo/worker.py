@@ -1,176 +1,112 @@
-"""One worker of the demo, in a process of its own: take a message, lock, raise the floor, call the provider, capture, complete,
-acknowledge. If an order is already done, the cluster answers with its result, and the worker does not repeat the work.
-
-The rule: this is what a real worker looks like. It acknowledges messages that are done or refused for good, and returns all
-others to the queue: a held lock, a lost lock, a cluster without a leader. It does not know that it may be stopped at its gate.
-
-The write runs in a thread, as that of every blocking driver. When the lock is lost the client cancels the body, but a thread that
-is already writing continues. Only the fence can refuse that write.
-"""
+"""A worker process: takes messages from the queue, calls their handler, and reports each outcome."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import random
 import socket
 import sys
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final, cast
 
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import OperationalError
 
 import holdfast
-from holdfast.errors import AlreadyDone, HoldfastError, LockLost, NotAcquired
 from holdfast.fencing import Stale
-from holdfast_coordinator.demo import link
-from holdfast_coordinator.demo.books import LEDGER_ACTIONS, FencedBooks, NaiveBooks
-from holdfast_ledger import Duplicate, NotCaptured, RefundRefused, idempotency_key
+from holdfast_coordinator.demo import control, handler, link
+from holdfast_coordinator.demo.books import FencedBooks, NaiveBooks
+from holdfast_coordinator.demo.faults import Step
+from holdfast_coordinator.demo.injection import (
+    InjectedError,
+    Injector,
+    InstrumentedLedger,
+    InstrumentedProvider,
+    Trace,
+)
+from holdfast_coordinator.demo.link import Outcome, Report
+from holdfast_coordinator.demo.message_store import Message
+from holdfast_coordinator.demo.provider import Declined, LookupFailed
+from holdfast_coordinator.demo.provider_client import NoResponse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from holdfast import AsyncClient
     from holdfast_coordinator.demo.books import Books
-    from holdfast_coordinator.demo.messages import Message
+    from holdfast_coordinator.demo.injection import Gate
+    from holdfast_ledger import AsyncLedger
 
-DONE_SECONDS = 24 * 3600.0
-"""For as long as a queue may deliver a message again."""
-
-PROVIDER_SPREAD = (0.3, 1.7)
-"""A provider's answer takes between these multiples of its mean."""
-
-_TERMS = ("customer", "amount", "currency")
-"""What two messages of one order ought to agree about."""
+_RETRYABLE: Final = (
+    asyncio.CancelledError,
+    InjectedError,
+    NoResponse,
+    OperationalError,
+    holdfast.HoldfastError,
+)
 
 
 class Worker:
-    """Works until the queue says that it has ended."""
+    """Processes one delivery at a time."""
 
     def __init__(
-        self,
-        settings: link.WorkerSettings,
-        client: AsyncClient,
-        books: Books,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        gate: Callable[[int, int], None],
+        self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
     ) -> None:
-        """`gate(delivery, fence)` is called in the writing thread right before the write, and may block."""
-        self._settings = settings
-        self._client = client
-        self._books = books
-        self._reader = reader
-        self._writer = writer
-        self._gate = gate
-        self._rng = random.Random(settings.seed)  # noqa: S311 - the pace of a pretended provider  # nosec B311
+        self._injector = Injector(gate)
+        provider = InstrumentedProvider(
+            settings.provider, settings.provider_timeout_seconds, self._injector
+        )
+        ledger = cast("AsyncLedger", InstrumentedLedger(books, self._injector))
+        create = control.create_handlers if settings.without_once else handler.create_handlers
+        self._handlers = create(client, provider, ledger)
 
-    async def run(self) -> None:
-        """Work. Raises `link.LinkClosed` when the director has ended."""
-        while True:
-            task = await self._ask({"op": "take"})
-            if task.get("end"):
-                return
-            message = link.message_from_json(task["message"])
-            await self._ask(await self._deliver(task["delivery"], message))
+    async def process(self, delivery: int, message: Message) -> Report:
+        """Run the handler of a message in a task of its own, and return the outcome."""
+        trace = self._injector.trace = Trace(delivery)
+        task = asyncio.create_task(self._handle(message))
+        # Unlike `await task`, this raises only if the worker itself is cancelled.
+        await asyncio.wait([task])
+        report = Report(delivery, *_outcome_of(task, trace))
+        if trace.write is not None:
+            try:
+                await trace.write
+            except Stale as stale:
+                report.stale = (stale.fence, stale.highest)
+            except (OperationalError, holdfast.HoldfastError) as error:
+                report.detail = repr(error)
+            else:
+                report.booked = True
+        return report
 
-    async def _deliver(self, delivery: int, message: Message) -> dict[str, Any]:
-        """Work on one delivery; return what to tell the queue about it."""
-        write: asyncio.Task[None] | None = None
-        ack, nack = {"op": "ack", "delivery": delivery}, {"op": "nack", "delivery": delivery}
-        fate = nack | {"reason": "lost"}
-        try:
-            async with self._client.lock(message.order_key, wait=0) as order:
-                async with self._client.lock(message.lock_key, wait=0) as grant:
-                    fence = grant.fence_for()
-                    await self._report("granted", delivery, fence=fence)
-                    done = await asyncio.to_thread(self._books.begin, message, fence)
-                    if done:
-                        fate = ack | {"outcome": "duplicate"}
-                    else:
-                        await self._call_provider(message)
-                        write = asyncio.create_task(
-                            asyncio.to_thread(self._write, delivery, message, fence)
-                        )
-                        await asyncio.shield(write)
-                if write is not None:
-                    await order.complete(_result(message), retain=DONE_SECONDS)
-        except AlreadyDone as known:
-            return ack | {"outcome": "already_done", "differences": _differences(message, known)}
-        except NotAcquired:
-            return nack | {"reason": "held"}
-        except Stale as stale:
-            if write is None:  # a later holder was here before this one had even begun
-                await self._report("stale", delivery, fence=stale.fence, highest=stale.highest)
-                return nack | {"reason": "stale"}
-        except LockLost as lost:
-            await self._report("lost", delivery, fence=lost.token)
-        except (Duplicate, NotCaptured, RefundRefused, SQLAlchemyError):
-            pass  # the outcome of `write` is read below, also after a cancellation
-        except HoldfastError as error:
-            fate = nack | {"reason": "cluster", "detail": type(error).__name__}
-        if write is None:
-            return fate
-        return await self._fate_of(write, delivery, ack, nack)
-
-    async def _fate_of(
-        self, write: asyncio.Task[None], delivery: int, ack: dict[str, Any], nack: dict[str, Any]
-    ) -> dict[str, Any]:
-        """The write decides, not the lock: what is in the books is done, even if the lock was lost a moment later."""
-        try:
-            await write
-        except Stale as stale:
-            await self._report("stale", delivery, fence=stale.fence, highest=stale.highest)
-            return nack | {"reason": "stale"}
-        except Duplicate as duplicate:
-            return ack | {"outcome": "duplicate", "differences": list(duplicate.differences)}
-        except NotCaptured as error:
-            return nack | {"reason": "not_captured", "detail": str(error)}
-        except RefundRefused as error:
-            return nack | {"reason": "refused", "detail": str(error)}
-        except SQLAlchemyError as error:
-            return nack | {"reason": "books", "detail": type(error).__name__}
-        return ack | {"outcome": "captured"}
-
-    def _write(self, delivery: int, message: Message, fence: int) -> None:
-        self._gate(delivery, fence)
-        self._books.write(message, fence)
-
-    async def _call_provider(self, message: Message) -> None:
-        """Pretend to call the provider, who ignores fences and therefore gets the same key from every holder."""
-        _sent = idempotency_key(message.payment, LEDGER_ACTIONS[message.action])
-        await asyncio.sleep(self._settings.provider_seconds * self._rng.uniform(*PROVIDER_SPREAD))
-
-    async def _report(self, kind: str, delivery: int, **more: int) -> None:
-        await link.send(self._writer, {"op": "event", "kind": kind, "delivery": delivery} | more)
-
-    async def _ask(self, body: dict[str, Any]) -> dict[str, Any]:
-        await link.send(self._writer, body)
-        return await link.receive(self._reader)
+    async def _handle(self, message: Message) -> None:
+        terms = (message.customer, message.amount, message.currency)
+        if message.action == "collect":
+            await self._handlers.collect(message.payment, *terms)
+        else:
+            await self._handlers.refund(message.payment, message.order.refund_id, *terms)
+        if self._injector.trace.steps:
+            await self._injector.reach(Step.BEFORE_ACK)
 
 
-def _result(message: Message) -> str:
-    """The result of an order that the cluster stores."""
-    return json.dumps({name: getattr(message, name) for name in _TERMS})
-
-
-def _differences(message: Message, done: AlreadyDone) -> list[str]:
-    """In what this message differs from the one that was worked."""
-    known = json.loads(done.result)
-    return [name for name in _TERMS if known.get(name) != getattr(message, name)]
+def _outcome_of(task: asyncio.Task[None], trace: Trace) -> tuple[Outcome, str]:
+    """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
+    try:
+        task.result()
+    except Declined as error:
+        return Outcome.DECLINED, str(error)
+    except handler.NotCollected as error:
+        return Outcome.NOT_COLLECTED, str(error)
+    except LookupFailed as error:
+        return Outcome.LOOKUP_FAILED, str(error)
+    except holdfast.PayloadMismatch as error:
+        return Outcome.MISMATCH, str(error)
+    except _RETRYABLE as error:
+        return Outcome.RETRY, repr(error)
+    return Outcome.DONE if trace.steps else Outcome.ALREADY_DONE, ""
 
 
 async def work(link_socket: socket.socket, gate_socket: socket.socket) -> None:
-    """Run one worker over the two inherited sockets."""
+    """Process messages until the queue ends. Raises `link.LinkClosed` if the director ends first."""
     reader, writer = await asyncio.open_connection(sock=link_socket, limit=link.LINE_BYTES_MAX)
-    settings = link.WorkerSettings(**(await link.receive(reader))["settings"])
-    path = Path(settings.books)
-
-    def gate(delivery: int, fence: int) -> None:
-        link.pass_gate(gate_socket, delivery, fence)
-
-    try:
+    with closing(writer):
+        settings = link.WorkerSettings(**(await link.receive(reader))["settings"])
+        path = Path(settings.books)
         async with holdfast.connect(
             settings.endpoints, ttl=settings.ttl_seconds, owner=settings.worker
         ) as client:
@@ -180,13 +116,16 @@ async def work(link_socket: socket.socket, gate_socket: socket.socket) -> None:
                 else FencedBooks(path, on_refused=client.report_late_write)
             )
             with closing(books):
-                await Worker(settings, client, books, reader, writer, gate).run()
-    finally:
-        writer.close()
+                worker = Worker(settings, client, books, link.GateClient(gate_socket).ask)
+                await link.send(writer, {"ready": True})
+                while "end" not in (task := await link.receive(reader)):
+                    report = await worker.process(task["delivery"], Message(**task["message"]))
+                    await link.send(writer, report)
 
 
 def main() -> int:
-    """Entry of the process: `python -m holdfast_coordinator.demo.worker LINK_FD GATE_FD`."""
+    """Run `python -m holdfast_coordinator.demo.worker LINK_FD GATE_FD`."""
+    holdfast.release_on_sigterm()
     link_socket, gate_socket = (socket.socket(fileno=int(number)) for number in sys.argv[1:3])
     try:
         asyncio.run(work(link_socket, gate_socket))

@@ -19,6 +19,8 @@ from holdfast_coordinator.demo import link
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from holdfast_coordinator.demo.faults import Fault
+
 END_WITHIN_SECONDS: Final = 5.0
 """A worker that was told that the queue has ended closes its session and goes; after this it is killed."""
 
@@ -37,6 +39,7 @@ class WorkerProcess:
         self._process = process
         self._tasks = tasks
         self._gate = gate
+        self.terminated = False
 
     @classmethod
     async def start(cls, settings: link.WorkerSettings, log: Path) -> Self:
@@ -57,7 +60,8 @@ class WorkerProcess:
             tasks = await asyncio.open_connection(sock=link_ours, limit=link.LINE_BYTES_MAX)
             gate = await asyncio.open_connection(sock=gate_ours, limit=link.LINE_BYTES_MAX)
             worker = cls(settings.worker, process, tasks, gate)
-            await worker.answer({"settings": asdict(settings)})
+            with contextlib.suppress(link.LinkClosed):  # the first `receive` reports an early death
+                await worker.send({"settings": asdict(settings)})
         except BaseException:  # a cancellation too: nobody else knows of this process yet
             process.kill()
             await process.wait()
@@ -68,21 +72,28 @@ class WorkerProcess:
     def pid(self) -> int:
         return self._process.pid
 
-    async def next_request(self) -> dict[str, Any]:
+    async def receive(self) -> dict[str, Any]:
         """Return the next message of the worker. Raises `link.LinkClosed` when it has ended."""
         return await link.receive(self._tasks[0])
 
-    async def answer(self, body: dict[str, Any]) -> None:
-        """Answer a request. Raises `link.LinkClosed`."""
+    async def send(self, body: dict[str, Any]) -> None:
+        """Send a message to the worker. Raises `link.LinkClosed`."""
         await link.send(self._tasks[1], body)
 
     async def next_at_gate(self) -> dict[str, Any]:
-        """Return the next write that waits at the gate. Raises `link.LinkClosed` when the worker has ended."""
+        """Return the next step that waits at the gate. Raises `link.LinkClosed` when the worker has ended."""
         return await link.receive(self._gate[0])
 
-    async def open_gate(self) -> None:
-        """Let the write continue (a stopped worker does so when it is continued). Raises `link.LinkClosed`."""
-        await link.send(self._gate[1], {"go": True})
+    async def open_gate(self, fault: Fault | None = None) -> None:
+        """Let the worker continue, or make it fail with `fault`. Raises `link.LinkClosed`."""
+        await link.send(self._gate[1], {"fault": fault})
+
+    async def terminate(self) -> None:
+        """Send SIGTERM, and SIGKILL after a grace period, as a process supervisor does."""
+        self.terminated = True
+        with contextlib.suppress(ProcessLookupError):
+            self._process.terminate()
+        await self.finish()
 
     def freeze(self) -> None:
         """SIGSTOP: not one instruction more until `wake`."""

@@ -1,0 +1,98 @@
+"""The verdict of the demo: every way in which the books can be wrong fails a check."""
+
+from __future__ import annotations
+
+import io
+import re
+from dataclasses import replace
+
+import pytest
+from rich.console import Console
+
+from holdfast_coordinator.demo.message_store import Message
+from holdfast_coordinator.demo.provider import IN_DOUBT_CUSTOMER, Statement
+from holdfast_coordinator.demo.reconciliation import Status, reconcile
+from holdfast_coordinator.demo.report import show_summary
+from holdfast_coordinator.demo.scene import Frozen, Scene
+from holdfast_coordinator.demo.summary import Summary
+
+ONE = Message("[b]p-1", IN_DOUBT_CUSTOMER, "collect", 500, "EUR")
+WRONG = replace(ONE, amount=501)
+REFUND = replace(ONE, action="refund", amount=200, refund_id="r1")
+FROZEN = Frozen("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
+
+
+def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
+    keys = {each.order.key for each in in_doubt}
+    findings = reconcile(messages, Statement(provider, list(declined)), ledger, keys)
+    scene = Scene({}, {}, 1, settled=1, leader_killed="n1", leader_back=True, frozen=FROZEN)
+    return Summary(replace(scene, **changes), findings, True, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("provider", "ledger", "in_doubt", "declined", "status", "ok"),
+    [
+        ([ONE], [ONE], [], [], Status.ONCE, True),
+        ([], [], [], [ONE], Status.DECLINED, True),
+        ([ONE], [], [ONE], [], Status.IN_DOUBT, True),
+        ([], [], [], [], Status.LOST, False),
+        ([ONE, ONE], [ONE], [], [], Status.REPEATED, False),
+        ([ONE], [ONE, ONE], [], [], Status.REPEATED, False),
+        ([ONE, ONE], [], [ONE], [], Status.REPEATED, False),
+        ([ONE], [], [], [], Status.MISMATCH, False),
+        ([ONE], [], [], [ONE], Status.MISMATCH, False),
+        ([], [ONE], [ONE], [], Status.MISMATCH, False),
+        ([ONE], [WRONG], [], [], Status.MISMATCH, False),
+        ([WRONG], [WRONG], [], [], Status.MISMATCH, False),
+    ],
+)
+def test_the_books_decide_what_became_of_an_order(provider, ledger, in_doubt, declined, status, ok):
+    summary = judge([ONE, ONE], provider, ledger, in_doubt, declined)
+    assert [each.status for each in summary.findings] == [status]
+    assert summary.as_json()["ok"] is ok
+
+
+def test_money_that_no_message_ordered_is_a_violation():
+    assert not judge([ONE], [ONE, REFUND], [ONE, REFUND]).ok
+
+
+def test_a_refund_may_be_dropped_only_if_its_payment_was_not_collected():
+    assert judge([REFUND], [], []).ok
+    assert not judge([ONE, REFUND], [ONE], [ONE]).ok
+
+
+def test_an_equal_refund_that_the_ledger_lacks_is_a_violation():
+    orders = [ONE, REFUND, replace(REFUND, refund_id="r2")]
+    assert [each.message for each in judge(orders, orders, orders[:2]).violations] == orders[2:]
+
+
+def test_doubt_that_recover_could_have_settled_fails_the_demo():
+    ordinary = replace(ONE, customer="1")
+    assert not judge([ordinary], [ordinary], [], [ordinary]).ok
+
+
+@pytest.mark.parametrize(
+    ("change", "broken"),
+    [
+        ({"settled": 0}, "no message is left over"),
+        ({"leader_back": False}, "the leader was killed, and came back"),
+        ({"frozen": replace(FROZEN, overtaken_by=None)}, "a frozen worker was overtaken"),
+        ({"frozen": replace(FROZEN, late_write="died")}, "its late write was refused as stale"),
+    ],
+)
+def test_correct_books_are_not_enough(change, broken):
+    summary = judge([ONE], [ONE], [ONE], **change)
+    assert [text for text, kept in summary.promises.items() if not kept] == [broken]
+
+
+def test_the_report_shows_both_books_and_names_each_difference():
+    doubtful = replace(ONE, payment="p-2", amount=30)
+    out = io.StringIO()
+    show_summary(
+        Console(file=out, width=80), judge([ONE, doubtful], [ONE, ONE, doubtful], [ONE], [doubtful])
+    )
+    text = re.sub(" +", " ", out.getvalue())
+    assert "charges EUR 1030 (3) 500 (1) 30 (1) 500" in text
+    assert "collect [b]p-1 (amount 500, EUR): 2 at the provider, 1 in the ledger" in text
+    assert "collect p-2 (amount 30, EUR): 1 at the provider, 0 in the ledger" in text
+    assert "BROKEN provider and ledger agree" in text
