@@ -64,3 +64,10 @@ def test_an_empty_part_is_refused(payment: str, action: str) -> None:
     """An id that was forgotten would make all payments one."""
     with pytest.raises(ValueError, match="needs the payment and the action"):
         idempotency_key(payment, action)
+
+
+def test_a_uuid_gives_the_key_of_its_text() -> None:
+    """One worker may have parsed the payment id, and another not."""
+    payment = uuid.UUID(int=0xABC)
+    for make in (idempotency_key, idempotency_uuid):
+        assert make(payment, "capture") == make(str(payment), "capture")

@@ -200,18 +200,19 @@ def test_a_path_is_a_sqlite_file(tmp_path: Path) -> None:
 
 
 def test_sqlite_is_set_up_to_keep_what_it_acknowledged(tmp_path: Path) -> None:
-    """WAL with synchronous=FULL (2): a commit that was answered survives a power loss."""
+    """WAL with synchronous=FULL (2), and fullfsync for macOS: a commit that was answered survives a power loss."""
     with (
         Ledger(tmp_path / "ledger.db") as ledger,
         ledger._database.engine.connect() as connection,
     ):
         pragmas = {
             name: connection.exec_driver_sql(f"PRAGMA {name}").scalar_one()
-            for name in ("journal_mode", "synchronous", "foreign_keys", "busy_timeout")
+            for name in ("journal_mode", "synchronous", "fullfsync", "foreign_keys", "busy_timeout")
         }
     assert pragmas == {
         "journal_mode": "wal",
         "synchronous": 2,
+        "fullfsync": 1,
         "foreign_keys": 1,
         "busy_timeout": 10_000,
     }

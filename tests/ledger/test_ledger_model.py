@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -46,11 +48,16 @@ class LedgerModel(RuleBasedStateMachine):
             return Stale
         if (payment, action) in self.payments:
             return Duplicate
-        if action == "refund":
+        if action != "capture":
             captured = self.payments.get((payment, "capture"))
             if captured is None:
                 return NotCaptured
-            if captured[1] != currency or captured[0] < amount:
+            refunded = sum(
+                booked
+                for (name, kind), (booked, _) in self.payments.items()
+                if name == payment and kind != "capture"
+            )
+            if captured[1] != currency or captured[0] < refunded + amount:
                 return RefundRefused
         return None
 
@@ -68,7 +75,7 @@ class LedgerModel(RuleBasedStateMachine):
     @rule(
         keys=KEYS,
         payment=PAYMENTS,
-        action=st.sampled_from(["capture", "refund"]),
+        action=st.sampled_from(["capture", "refund", "refund/a", "refund/b"]),
         amount=AMOUNTS,
         currency=CURRENCIES,
         fence=FENCES,
@@ -77,7 +84,8 @@ class LedgerModel(RuleBasedStateMachine):
         self, keys: list[str], payment: str, action: str, amount: int, currency: str, fence: int
     ) -> None:
         expected = self.expected(keys, payment, action, amount, currency, fence)
-        call = self.ledger.capture if action == "capture" else self.ledger.refund
+        refund = partial(self.ledger.refund, refund_id=action.partition("/")[2] or None)
+        call = self.ledger.capture if action == "capture" else refund
         try:
             call(keys, payment=payment, customer="c", amount=amount, currency=currency, fence=fence)
         except (Stale, Duplicate, NotCaptured, RefundRefused) as error:
@@ -93,6 +101,12 @@ class LedgerModel(RuleBasedStateMachine):
         for account, change in (("customers/c", -signed), ("revenue", signed)):
             self.balances[account, currency] = self.balances.get((account, currency), 0) + change
 
+    @rule(payment=PAYMENTS, refund_id=st.sampled_from(["", "/a", "/b"]), amount=AMOUNTS)
+    def capture_and_refund(self, payment: str, refund_id: str, amount: int) -> None:
+        """Reach the cap, which random moves seldom do: most of them are stale or have no capture."""
+        self.move(["never stale"], payment, "capture", 3, "EUR", 1)
+        self.move(["never stale"], payment, "refund" + refund_id, amount, "EUR", 1)
+
     @invariant()
     def books_agree(self) -> None:
         assert self.ledger.balances() == self.balances
@@ -107,5 +121,5 @@ def test_the_ledger_does_what_the_model_does(target: str) -> None:
     """Stale first, then duplicate, then what does not fit: on both databases."""
     run_state_machine_as_test(
         lambda: LedgerModel(target),
-        settings=settings(max_examples=12, stateful_step_count=25, deadline=None),
+        settings=settings(max_examples=12, stateful_step_count=25, deadline=None, derandomize=True),
     )

@@ -1,0 +1,81 @@
+"""The forms of the ledger's arguments: grants, UUIDs, refund ids, currencies and `exist_ok`."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from holdfast.fencing import Stale
+from holdfast.testing import Cluster
+from holdfast_ledger import REFUND, Duplicate, Ledger
+
+ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "amount": 100, "currency": "EUR"}
+
+
+def test_a_later_grant_repeats_a_booking_with_exist_ok(
+    ledger: Ledger, holdfast_cluster: Cluster
+) -> None:
+    """The repeat raises the floors of all keys. It hides neither a different amount nor a stale writer."""
+    hf = holdfast_cluster.connect_sync()
+    with hf.lock(["a", "b"]) as first:
+        booked = ledger.capture(first, **ORDER, exist_ok=True)
+    with hf.lock(["a", "b"]) as second:
+        assert ledger.capture(second, **ORDER, exist_ok=True) == booked
+        assert ledger.floor("a") == ledger.floor("b") == second.fence
+        with pytest.raises(Duplicate, match="differs in amount"):
+            ledger.capture(second, **(ORDER | {"amount": 5}), exist_ok=True)
+    with pytest.raises(Stale):
+        ledger.capture(first, **ORDER, exist_ok=True)
+    assert ledger.check_balanced().entries == 2
+
+
+async def test_a_write_needs_exactly_one_fence(holdfast_cluster: Cluster) -> None:
+    """A key alone and a semaphore have none; a grant with `fence` has two."""
+    hf = holdfast_cluster.connect()
+    with Ledger("sqlite://") as ledger:
+        async with hf.lock("k") as grant, hf.semaphore("s", 2) as slot:
+            for arguments in (("k",), (slot,), (grant, 99)):
+                with pytest.raises(TypeError, match="fence"):
+                    ledger.raise_floor(*arguments)
+            ledger.raise_floor(grant)
+        assert ledger.floor("k") == grant.fence
+
+
+def test_a_uuid_and_its_text_are_the_same_id(ledger: Ledger) -> None:
+    """In writes and in reads."""
+    payment, customer, refund = (UUID(int=0xABC + number) for number in range(3))
+    order = ORDER | {"payment": payment, "customer": customer, "fence": 1}
+    as_text = order | {"payment": str(payment), "customer": str(customer)}
+    assert ledger.capture("k", **order) == ledger.payment(payment) == ledger.payment(str(payment))
+    booked = ledger.refund("k", **order, refund_id=refund)
+    assert ledger.refund("k", **as_text, refund_id=str(refund), exist_ok=True) == booked
+    assert ledger.payment(payment, REFUND, refund_id=refund) == booked
+    assert (ledger.refunds(payment), ledger.refundable(payment)) == ((booked,), 0)
+
+
+@pytest.mark.parametrize(
+    "refund_id", ["", "x" * 257, "a\0", 0, b"r"], ids=lambda id_: repr(id_)[:8]
+)
+def test_an_invalid_refund_id_is_refused(refund_id: Any) -> None:
+    """An empty id is not taken for a refund without one."""
+    with Ledger("sqlite://") as ledger, pytest.raises((TypeError, ValueError), match="refund_id"):
+        ledger.refund("k", **ORDER, fence=1, refund_id=refund_id)
+
+
+def test_a_refund_id_is_not_looked_up_among_captures() -> None:
+    """The result would always be None, which a caller takes for "not refunded yet"."""
+    with Ledger("sqlite://") as ledger, pytest.raises(ValueError, match="action='refund'"):
+        ledger.payment("p", refund_id="r")
+
+
+def test_an_unknown_currency_is_booked_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Each code is reported once, and current codes never."""
+    with Ledger("sqlite://") as ledger:
+        for number, currency in enumerate(("EUR", "ERU", "JPY", "ERU", "BTC", "XCG")):
+            ledger.capture("k", **(ORDER | {"payment": str(number), "currency": currency}), fence=1)
+        assert ledger.check_balanced().captures == 6
+    assert [
+        (each.levelname, each.args) for each in caplog.records if "ISO 4217" in each.message
+    ] == [("WARNING", ("ERU",)), ("WARNING", ("BTC",))]

@@ -1,0 +1,96 @@
+"""Partial refunds: one booking for each id, and never more in total than the capture."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from holdfast_ledger import (
+    REFUND,
+    AsyncLedger,
+    Books,
+    Duplicate,
+    Ledger,
+    NotCaptured,
+    RefundRefused,
+    Unbalanced,
+)
+
+ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "currency": "EUR", "fence": 1}
+
+
+def test_equal_amounts_are_separate_refunds_up_to_the_capture(ledger: Ledger) -> None:
+    """A refund without an id counts towards the cap. At the cap a repeat is still a duplicate, and not a refusal."""
+    with pytest.raises(NotCaptured):
+        ledger.refundable("p")
+    ledger.capture("k", **ORDER, amount=100)
+    booked = [ledger.refund("k", **ORDER, amount=30, refund_id=each) for each in (None, "a", "b")]
+    assert ledger.refunds("p") == tuple(booked)
+    assert [ledger.payment("p", REFUND, refund_id=each) for each in (None, "a", "b")] == booked
+    with pytest.raises(RefundRefused, match="10 are left"):
+        ledger.refund("k", **ORDER, amount=11, refund_id="c")
+    ledger.refund("k", **ORDER, amount=10, refund_id="c")
+    for earlier in booked:
+        with pytest.raises(Duplicate, match="its own refund_id") as caught:
+            ledger.refund("k", **ORDER, amount=30, refund_id=earlier.refund_id)
+        assert (caught.value.recorded, caught.value.differences) == (earlier, ())
+    assert ledger.refundable("p") == ledger.balances()["revenue", "EUR"] == 0
+    assert ledger.check_balanced() == Books(1, 4, 10, {"EUR": 200})
+
+
+def test_concurrent_refunds_under_different_keys_respect_the_cap(ledger: Ledger) -> None:
+    """Four connections each refund 40 of 100 at the same moment, and no fence orders them."""
+    ids = (None, "a", "b", "c")
+    start = threading.Barrier(len(ids), timeout=60)
+
+    def refund(order: dict[str, Any], refund_id: str | None) -> bool:
+        start.wait()
+        try:
+            ledger.refund(f"k/{refund_id}", **order, amount=40, refund_id=refund_id)
+        except RefundRefused:
+            return False
+        return True
+
+    with ThreadPoolExecutor(len(ids)) as pool:
+        for number in range(10):
+            order = ORDER | {"payment": f"p-{number}"}
+            ledger.capture("k", **order, amount=100)
+            assert sum(pool.map(refund, [order] * len(ids), ids)) == 2
+    assert ledger.check_balanced().refunds == 20
+
+
+async def test_concurrent_tasks_book_each_id_once(target: str) -> None:
+    """Both deliveries of a refund get the same answer from the asynchronous ledger."""
+    async with AsyncLedger(target) as ledger:
+        for _ in range(2):
+            await ledger.capture("k", **ORDER, amount=100, exist_ok=True)
+        calls = [
+            ledger.refund(f"k/{number}", **ORDER, amount=40, refund_id=each, exist_ok=True)
+            for number, each in enumerate("aabbcc")
+        ]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        booked = await ledger.refunds("p")
+        assert [results.count(each) for each in booked] == [2, 2]
+        assert sum(isinstance(each, RefundRefused) for each in results) == 2
+        assert await ledger.payment("p", REFUND, refund_id=booked[0].refund_id) == booked[0]
+        assert await ledger.refundable("p") == 20
+
+
+def test_the_check_finds_excessive_refunds_whose_entries_add_up(ledger: Ledger) -> None:
+    """Balanced entries alone do not make the books right."""
+    ledger.capture("k", **ORDER, amount=100)
+    for each in "ab":
+        ledger.refund("k", **ORDER, amount=40, refund_id=each)
+    for table, message in (
+        ("payments", "add up: refund p b$"),
+        ("entries", "exceed the capture: p$"),
+    ):
+        with ledger._database.engine.begin() as connection:
+            damage = f"UPDATE {table} SET amount = 2 * amount WHERE refund_id = 'b'"  # noqa: S608
+            connection.exec_driver_sql(damage)
+        with pytest.raises(Unbalanced, match=message):
+            ledger.check_balanced()
