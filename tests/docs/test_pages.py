@@ -14,7 +14,14 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("jepsen_like/*.md")])
+PAGES = sorted(
+    [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("docs/*.md"),
+        *ROOT.glob("jepsen_like/*.md"),
+        *ROOT.glob("examples/*/*.md"),
+    ]
+)
 LINK = re.compile(r"\]\((?!https?://|#)([^)#\s]+)[^)]*\)")
 SECTION_LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)#([^)\s]+)\)")
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
@@ -65,6 +72,12 @@ def test_the_readme_begins_with_what_it_is_and_how_to_begin() -> None:
     assert set(re.findall(r"`?make ([a-z-]+)", README.read_text())) <= targets
 
 
+def test_the_handler_of_the_readme_is_short() -> None:
+    """With its recovery it fits 15 lines."""
+    (handler,) = [each for each in blocks(README, "python") if "@hf.once" in each]
+    assert len(handler.splitlines()) <= 15
+
+
 def test_the_figures_of_the_readme_are_the_measured_ones() -> None:
     """They are taken anew from time to time: the program that publishes them writes the README, too."""
     performance = (ROOT / "docs" / "performance.md").read_text()
@@ -80,7 +93,7 @@ def test_the_first_program_of_the_readme_works(
     cluster_endpoints: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """On the cluster of `holdfast up`, for which another one stands here."""
-    (program,) = blocks(README, "python")
+    program, _handler = blocks(README, "python")  # test_handlers.py runs the second
     assert CLUSTER in program
     exec(compile(program.replace(CLUSTER, cluster_endpoints), README.name, "exec"), {})  # noqa: S102 - our own page
     assert capsys.readouterr().out.startswith("I hold the lock, with fence ")

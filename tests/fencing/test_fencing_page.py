@@ -53,7 +53,7 @@ def test_every_block_of_the_page_runs_and_prints_what_it_says(
             printed = ""
             compared += 1
     assert not printed
-    assert (ran, compared) == (9, 7)
+    assert (ran, compared) == (8, 6)
     namespace["engine"].dispose()
     for each in opened:
         each.close()

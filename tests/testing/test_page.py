@@ -52,4 +52,4 @@ def test_the_page_keeps_its_word(project: Path) -> None:
     assert "[with_the_fence] PASSED" in told, told
     assert "[without_the_fence] FAILED" in told, told
     assert "assert ['p-1', 'p-1'] == ['p-1']" in told
-    assert "1 failed, 5 passed" in told, told
+    assert "1 failed, 6 passed" in told, told

@@ -1,0 +1,137 @@
+"""Extract payment handlers from Markdown, and insert a failure point after each of their statements.
+
+A handler is a top-level function of a Python block that moves money: it uses `charge` or `refund` of anything but a ledger, or
+any method of `provider` that is not known to only read. Such a use outside a function is an error, so none goes untested.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+import re
+import textwrap
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from types import CodeType
+
+SUPPLIED = frozenset({"hf", "ledger", "provider", "CardDeclined", "ADDRESS"})
+"""Names that the test defines in place of the page."""
+
+READ_ONLY = frozenset(
+    {"find", "verify_card", "charged", "charges", "transfers", "is_stalling", "go_on"}
+)
+"""Members of the pages' providers that move no money."""
+
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+BLOCK = re.compile(r"^ *```(?:python|py)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+
+
+@dataclass(frozen=True)
+class Handler:
+    """A handler, or a function `make_*` that builds one, with the definitions that it needs. Line numbers are those of the page."""
+
+    page: str
+    name: str
+    program: ast.Module
+
+    def __str__(self) -> str:
+        return f"{self.page}:{self.name}"
+
+    @property
+    def is_async(self) -> bool:
+        return any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(self.program))
+
+    def mentions(self, text: str) -> bool:
+        return text in ast.unparse(self.program)
+
+    def instrument(self) -> tuple[CodeType, set[str]]:
+        """Compile the program with calls of `failure_point`, and return the names of these points too."""
+        inserter = FailurePointInserter()
+        program = copy.deepcopy(self.program)
+        for statement in program.body:
+            if isinstance(statement, FUNCTIONS):
+                inserter.generic_visit(statement)
+        return compile(
+            ast.fix_missing_locations(program), self.page, "exec", dont_inherit=True
+        ), inserter.points
+
+
+class FailurePointInserter(ast.NodeTransformer):
+    """Adds a point after each statement, and between evaluating and returning a value."""
+
+    def __init__(self) -> None:
+        self.points: set[str] = set()
+
+    def visit(self, node: ast.AST) -> ast.AST | list[ast.AST]:
+        self.generic_visit(node)
+        if not isinstance(node, ast.stmt):
+            return node
+        point = f"after line {node.lineno}"
+        # The end of a compound statement or of a jump may be unreachable; every other point must be reached.
+        if isinstance(node, ast.Expr | ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Return):
+            self.points.add(point)
+        call = ast.Call(ast.Name("failure_point", ast.Load()), [ast.Constant(point)], [])
+        if isinstance(node, ast.Return):
+            call.args.append(node.value or ast.Constant(None))
+            node.value = call
+            return node
+        return [node, ast.Expr(call)]
+
+
+def find_handlers(page: str, markdown: str) -> list[Handler]:
+    """Return the handlers of a page. Fail for code that moves money and cannot be run as one."""
+    statements: list[ast.stmt] = []
+    for block in BLOCK.finditer(markdown):
+        padding = "\n" * markdown.count("\n", 0, block.start(1))
+        statements += ast.parse(padding + textwrap.dedent(block[1]), page).body
+    handlers = []
+    for index, statement in enumerate(statements):
+        if not any(map(moves_money, ast.walk(statement))):
+            continue
+        assert isinstance(statement, FUNCTIONS), (
+            f"{page}:{statement.lineno} calls a provider; move the call into a top-level function"
+        )
+        handlers.append(
+            Handler(page, statement.name, with_definitions(statement, statements[:index]))
+        )
+    return handlers
+
+
+def moves_money(node: ast.AST) -> bool:
+    if not isinstance(node, ast.Attribute):
+        return False
+    owner = ast.unparse(node.value)
+    if owner.endswith("provider"):
+        return node.attr not in READ_ONLY
+    return node.attr in ("charge", "refund") and owner != "ledger"
+
+
+def with_definitions(function: ast.stmt, earlier: list[ast.stmt]) -> ast.Module:
+    """Return `function` preceded by the earlier statements that define the names it uses."""
+    kept, needed = [function], names_in(function)
+    for statement in reversed(earlier):
+        if defined := defined_by(statement) & (needed - SUPPLIED):
+            kept.insert(0, statement)
+            needed = (needed - defined) | names_in(statement)
+    return ast.Module(kept, [])
+
+
+def names_in(node: ast.AST) -> set[str]:
+    """Return the names that `node` reads and does not bind itself."""
+    nodes = list(ast.walk(node))
+    names = [each for each in nodes if isinstance(each, ast.Name)]
+    bound = {each.id for each in names if isinstance(each.ctx, ast.Store)}
+    bound |= {each.arg for each in nodes if isinstance(each, ast.arg)}
+    return {each.id for each in names} - bound
+
+
+def defined_by(statement: ast.stmt) -> set[str]:
+    if isinstance(statement, (*FUNCTIONS, ast.ClassDef)):
+        return {statement.name}
+    if isinstance(statement, ast.Import | ast.ImportFrom):
+        return {(each.asname or each.name).partition(".")[0] for each in statement.names}
+    if isinstance(statement, ast.Assign):  # `app.conf.x = ...` is part of the definition of `app`
+        return {ast.unparse(each).partition(".")[0] for each in statement.targets}
+    return set()

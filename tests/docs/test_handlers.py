@@ -1,0 +1,233 @@
+"""Every payment handler in the Markdown files survives a failure after each of its statements.
+
+The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
+provider ignores idempotency keys, and its books decide. New handlers are found and run automatically (`page_handlers.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Task
+from page_handlers import Handler, find_handlers
+from page_provider import AsyncProvider, CardDeclined, Provider
+
+import holdfast
+from holdfast.contrib.celery import client_of
+from holdfast_ledger import Ledger
+
+ROOT = Path(__file__).parents[2]
+PAGES = {
+    str(path.relative_to(ROOT)): text
+    for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md")
+    for path in sorted(ROOT.glob(pattern))
+    if "```py" in (text := path.read_text(encoding="utf-8"))
+}
+WITH_HANDLERS = {"README.md"} | {
+    f"docs/{name}.md" for name in ("frameworks", "ledger", "once", "testing_workers", "tutorial")
+}
+"""Finding no handler in one of these pages means that the extraction is broken."""
+
+FAILURES = ("exception", "shutdown", "kill")
+AMOUNT = 1999
+INTERRUPTED, IN_DOUBT = object(), object()
+
+
+class Killed(BaseException):
+    """Unwinds a handler whose hold has been ended from outside, so that its cleanup cannot change the key."""
+
+
+class Trial:
+    """Delivers messages to one handler, on a lock table, a ledger and a provider of its own."""
+
+    def __init__(self, handler: Handler, failure: str, stack: ExitStack) -> None:
+        self.handler, self.failure = handler, failure
+        self.passed: list[str] = []
+        self.fail_at: int | None = None
+        self.injected: BaseException | None = None
+        self.payments = 0
+        self.provider = Provider(self.failure_point)
+        self.ledger = stack.enter_context(Ledger("sqlite://"))
+        self.runner = stack.enter_context(asyncio.Runner())
+        address = f"memory://{uuid.uuid4().hex}"
+        self.operator = stack.enter_context(holdfast.connect_sync(address))
+        if handler.is_async:
+            hf = holdfast.connect(address)
+            stack.callback(lambda: self.runner.run(hf.aclose()))
+        else:
+            hf = stack.enter_context(holdfast.connect_sync(address))
+        names = {
+            "__name__": f"page_{uuid.uuid4().hex}",  # Celery shares tasks of the same name between applications
+            "holdfast": holdfast,
+            "hf": hf,
+            "ADDRESS": address,
+            "ledger": self.ledger,
+            "provider": AsyncProvider(self.provider) if handler.is_async else self.provider,
+            "CardDeclined": CardDeclined,
+            "failure_point": self.failure_point,
+        }
+        code, self.unreached = handler.instrument()
+        exec(code, names)  # noqa: S102 - our own page
+        self.function: Any = names[handler.name]
+        if isinstance(self.function, Task):
+            stack.enter_context(client_of(self.function.app))
+        if handler.name.startswith("make_"):
+            self.function = call(self.function, names)
+
+    def failure_point(self, point: str, value: Any = None) -> Any:
+        self.unreached.discard(point)
+        self.passed.append(point)
+        if len(self.passed) - 1 != self.fail_at:
+            return value
+        if self.failure == "exception":
+            self.injected = TimeoutError()
+        elif self.failure == "shutdown":
+            self.injected = asyncio.CancelledError() if self.handler.is_async else SystemExit(143)
+        else:
+            self.injected = Killed()
+            with ThreadPoolExecutor(
+                1
+            ) as pool:  # a blocking client must not be called on an event loop
+                pool.submit(self.end_holds).result()
+        raise self.injected
+
+    def end_holds(self) -> None:
+        held = {
+            hold.token: lock.key
+            for lock in self.operator.list_locks().locks
+            for hold in lock.holders
+        }
+        for token, key in held.items():
+            self.operator.force_release(key, token=token, reason="killed", operator="test")
+
+    def deliver(self, message: dict[str, Any], fail_at: int | None) -> object:
+        self.passed, self.fail_at, self.injected = [], fail_at, None
+        try:
+            result = call(self.function, message)
+            return self.runner.run(result) if self.handler.is_async else result
+        except holdfast.InDoubt:
+            return IN_DOUBT
+        except (TimeoutError, asyncio.CancelledError, SystemExit, Killed):
+            if self.injected is None:
+                raise
+            return INTERRUPTED
+
+    def run(self, *failures: int) -> tuple[str, ...]:
+        """Process a new payment with these failures, and return the points that the next delivery passed."""
+        self.payments += 1
+        payment = f"p-{self.payments}"
+        order = {"payment": payment, "customer": "1234", "amount": AMOUNT, "currency": "EUR"}
+        is_refund = self.handler.mentions("provider.refund")
+        if is_refund:
+            self.ledger.capture("setup", **(order | {"amount": 3 * AMOUNT}), fence=1)
+        message = order | {"refund_id": "r-1"}
+        story = f"{self.handler}, {self.failure}"
+        for fail_at in failures:
+            self.deliver(message, fail_at)
+            story += f", {self.passed[fail_at]}"
+        result = self.deliver(message, None)
+        points = tuple(self.passed)
+        duplicate = self.deliver(message, None)
+
+        paid = [each["amount"] for each in self.provider.transfers if each["payment"] == payment]
+        assert len(paid) <= 1, f"paid twice: {story}"
+        assert duplicate == result, f"a duplicate got another result: {story}"
+        if result is IN_DOUBT and failures and not self.handler.mentions("provider.find"):
+            return points  # a handler without recovery leaves the decision to an operator
+        assert result is not IN_DOUBT, f"not recovered: {story}"
+        assert paid == [AMOUNT], f"never paid: {story}"
+        if self.handler.mentions("ledger."):
+            booked = self.ledger.refunds(payment) if is_refund else [self.ledger.payment(payment)]
+            assert [each.amount for each in booked if each] == paid, f"not booked: {story}"
+        return points
+
+
+def call(function: Any, values: dict[str, Any]) -> Any:
+    """Call a function or a Celery task with those of `values` that it takes."""
+    parameters = inspect.signature(getattr(function, "run", function)).parameters
+    return function(**{name: values[name] for name in parameters if name in values})
+
+
+def check(handler: Handler, failure: str) -> None:
+    with ExitStack() as stack:
+        trial = Trial(handler, failure, stack)
+        # Many first failures lead to the same path through the recovery. Each distinct path is interrupted at every point.
+        recoveries = {trial.run(first): first for first in range(len(trial.run()))}
+        for path, first in recoveries.items():
+            for second in range(len(path)):
+                trial.run(first, second)
+        assert not trial.unreached, f"{handler} has statements that this test does not reach"
+
+
+@pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
+def test_the_handlers_of_a_page_pay_once(page: str) -> None:
+    """Under an exception, a cancellation or SIGTERM's exit, and a kill."""
+    handlers = find_handlers(page, PAGES[page])
+    assert handlers or page not in WITH_HANDLERS
+    for handler in handlers:
+        for failure in FAILURES:
+            check(handler, failure)
+
+
+CONTROL = """
+```python
+async def collect(payment: str, amount: int) -> str:
+    try:
+        async with hf.lock(f"payments/{payment}/collect") as grant:
+            noted = grant.previous_checkpoint
+            if noted is None:
+                reference = (await provider.charge(payment, amount))["id"]
+                await grant.checkpoint(reference)
+            else:
+                reference = noted.value
+            await grant.complete(reference, retain=24 * 3600)
+            return reference
+    except holdfast.AlreadyDone as done:
+        return done.result
+```
+"""
+"""The handler that docs/testing_workers.md showed before `once`, with this test's provider."""
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_the_control_pays_twice(failure: str) -> None:
+    """A lock, a checkpoint after the charge and a done record are not enough."""
+    (handler,) = find_handlers("control", CONTROL)
+    with pytest.raises(AssertionError, match="paid twice"):
+        check(handler, failure)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "finding"),
+    [
+        ("no_effect=(CardDeclined,)", "no_effect=(TimeoutError,)", "paid twice"),
+        ("NOT_DONE\n    book(payment, customer, amount)", "NOT_DONE", "not booked"),
+        ("return holdfast.NOT_DONE", "return {}", "never paid"),
+    ],
+)
+def test_a_mistake_in_a_page_is_found(right: str, wrong: str, finding: str) -> None:
+    """Each of these edits passes when nothing fails."""
+    handler = find_handlers("edited", PAGES["docs/ledger.md"].replace(right, wrong))[0]
+    with pytest.raises(AssertionError, match=finding):
+        check(handler, "exception")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "with hf.lock('k'): provider.payout('p', 1)",
+        "await asyncio.to_thread(shop.charge, 'p', 1)",
+        "class Command:\n    def handle(self): self.provider.charge('p', 1)",
+    ],
+)
+def test_a_provider_call_that_cannot_be_run_is_an_error(code: str) -> None:
+    """A page cannot gain a handler that is silently left out."""
+    with pytest.raises(AssertionError, match=r"new\.md:2 calls a provider"):
+        find_handlers("new.md", f"```python\n{code}\n```\n")
