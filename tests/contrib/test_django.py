@@ -7,12 +7,14 @@ import signal
 import sys
 import threading
 import types
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility, call_command
-from django.core.management.base import CommandError
+from django.core.management.base import BaseCommand, CommandError
+from django.db import transaction
 from django.test import override_settings
 
 import holdfast
@@ -174,10 +176,10 @@ def test_errors_of_the_command_are_its_own(locks: Locks) -> None:
         assert not client.read_lock(KEY).holders
 
 
-def test_a_cluster_that_cannot_be_reached_fails_the_command() -> None:
+def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) -> None:
     """With the exit code of `holdfast lock`."""
     with (
-        override_settings(HOLDFAST_ADDRESS="http://127.0.0.1:9", HOLDFAST_OPTIONS={"timeout": 0.1}),
+        override_settings(HOLDFAST_ADDRESS=unreachable, HOLDFAST_OPTIONS={"timeout": 0.1}),
         pytest.raises(CommandError) as caught,
     ):
         call_command(command(never))
@@ -216,3 +218,64 @@ def test_the_command_line_gives_the_exit_code(
             ManagementUtility(["manage.py", "report"]).execute()
     assert ended.value.code == exit_codes.CONFLICT
     assert "CommandError" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("when_held", ["fail", "skip"])
+def test_done_and_in_doubt_do_not_count_as_held(locks: Locks, when_held: str) -> None:
+    """A done key is always skipped, and a key in doubt always fails the command."""
+    locks.complete("done", "report")
+    stderr = io.StringIO()
+    call_command(command(never, lock="done", lock_when_held=when_held), stderr=stderr)
+    assert stderr.getvalue().startswith("skipped: ")
+    locks.fail_uncleanly(KEY)
+    with pytest.raises(CommandError, match="holdfast resolve"):
+        call_command(command(never, lock_when_held=when_held))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("uses_super", [True, False])
+@pytest.mark.parametrize("fails", [True, False])
+def test_a_second_base_commits_inside_the_lock(
+    locks: Locks, caplog: pytest.LogCaptureFixture, order: int, uses_super: bool, fails: bool
+) -> None:
+    """This holds in either order. An exception that the base class catches still makes a failed hold."""
+    held = []
+
+    class Atomic(BaseCommand):
+        def execute(self, *args: Any, **options: Any) -> None:
+            with transaction.atomic(), suppress(TimeoutError):
+                transaction.on_commit(lambda: held.append(locks.is_held(KEY)))
+                (super().execute if uses_super else self.handle)(*args, **options)
+
+    def handle(self: LockedCommand, **_options: object) -> None:
+        self.grant.checkpoint("half")
+        if fails:
+            raise TimeoutError
+
+    call_command(
+        type("Command", (LockedCommand, Atomic)[::order], {"lock": KEY, "handle": handle})()
+    )
+    assert held == [True]
+    assert locks.last_hold(KEY) == ((True, "half") if fails else (False, None))
+    assert "atomic()" not in caplog.text
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_the_exit_status_decides_whether_the_hold_failed(locks: Locks, status: int) -> None:
+    """`sys.exit(0)` is a clean end."""
+    with pytest.raises(SystemExit):
+        call_command(command(lambda *_, **__: sys.exit(status)))
+    assert locks.last_hold(KEY) == (status != 0, None)
+
+
+def test_a_commit_after_the_release_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """The caller's transaction outlives the lock."""
+    with transaction.atomic():
+        call_command(command(lambda *_, **__: None))
+    assert "move atomic() into the command" in caplog.text
+
+
+def test_a_lazy_handle_is_refused() -> None:
+    """A generator would run after the release."""
+    with pytest.raises(TypeError, match="outside the lock"):
+        call_command(command(lambda *_, **__: (yield)))

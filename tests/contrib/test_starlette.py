@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import pytest
 from fastapi import FastAPI, Request
@@ -231,3 +233,80 @@ async def test_work_that_does_not_end_does_not_keep_the_program(
         assert "has not ended" in caplog.text
         let_go.set()
         await stop(leader)
+
+
+@pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
+async def test_the_next_leader_sees_failed_work(locks: Locks, error: type[BaseException]) -> None:
+    """It gets the checkpoint. A shutdown after its own work has returned is a clean end."""
+    grants: asyncio.Queue[holdfast.AsyncGrant] = asyncio.Queue(1)
+
+    async def work(grant: holdfast.AsyncGrant) -> None:
+        if grant.previous is None:
+            await grant.checkpoint("half")
+            raise error
+        grants.put_nowait(grant)
+
+    async with holdfast.connect(locks.address) as client:
+        leader = asyncio.create_task(lead(client, KEY, work, Leadership(), pause=AsyncMock()))
+        second = await grants.get()
+        await stop(leader)
+    assert second.previous is not None
+    assert second.previous_checkpoint is not None
+    assert (second.previous.failed, second.previous_checkpoint.value) == (True, "half")
+    assert leader.cancelled()
+    assert await asyncio.to_thread(locks.last_hold, KEY) == (False, None)
+
+
+async def test_a_done_key_ends_the_campaign(locks: Locks) -> None:
+    """A retry would repeat the work when the record expires."""
+    await asyncio.to_thread(locks.complete, KEY, "migrated")
+    work, pause = AsyncMock(), AsyncMock(side_effect=AssertionError("it campaigns again"))
+    async with holdfast.connect(locks.address) as client:
+        await lead(client, KEY, work, Leadership(), pause=pause)
+    work.assert_not_called()
+
+
+async def test_a_key_in_doubt_is_reported_once(
+    locks: Locks, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The work starts after an operator has resolved the key."""
+    token = await asyncio.to_thread(locks.fail_uncleanly, KEY)
+    pauses, started = [], asyncio.Event()
+
+    async def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 3:
+            await client.resolve(KEY, token=token, reason="checked", operator="test")
+
+    work = AsyncMock(side_effect=lambda _: started.set())
+    async with holdfast.connect(locks.address) as client:
+        leader = asyncio.create_task(lead(client, KEY, work, Leadership(), pause=pause))
+        await started.wait()
+        await stop(leader)
+    assert pauses == [leading.IN_DOUBT_SECONDS] * 3
+    assert caplog.text.count("no process leads") == 1
+
+
+async def test_work_that_outlives_the_shutdown_keeps_the_lock(
+    locks: Locks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No other process leads during a slow clean-up. An error in that clean-up does not restart the campaign."""
+    monkeypatch.setattr("holdfast.contrib.starlette.stop", partial(stop, seconds=0.0))
+    tasks: asyncio.Queue[Any] = asyncio.Queue(1)
+    finish = asyncio.Event()
+
+    async def work(_grant: holdfast.Grant) -> None:
+        tasks.put_nowait(asyncio.current_task())
+        try:
+            await asyncio.get_running_loop().create_future()
+        finally:
+            await finish.wait()
+            raise OSError("the clean-up failed")
+
+    async with leader_lifespan(locks.address, KEY, work)(Starlette()):
+        leader = await tasks.get()
+    assert await asyncio.to_thread(locks.is_held, KEY)
+    finish.set()
+    with pytest.raises(asyncio.CancelledError):
+        await leader
+    assert await asyncio.to_thread(locks.last_hold, KEY) == (True, None)

@@ -19,6 +19,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import re
 import threading
 import weakref
 from contextlib import ExitStack, contextmanager
@@ -71,6 +72,9 @@ ATTEMPTS_HEADER: Final = "holdfast_attempts"
 
 _BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count")
 """Prefixes of RabbitMQ's own headers. RabbitMQ 3 drops a delayed message with a copied `x-death` as a dead-letter cycle."""
+
+_DELAY_PREFIX: Final = re.compile(r"^(?:(?:[01]\.){28})+")
+"""The bits of the delay, which Celery puts before the routing key of a delayed message for a quorum queue."""
 
 _TRANSIENT: Final = (
     holdfast.NotAcquired,
@@ -175,6 +179,22 @@ class _GuardedTask(_Task):
         has_message = not (self._is_direct_call() or self.request.is_eager)
         return has_message and isinstance(error, _TRANSIENT) and not isinstance(error, _FINAL)
 
+    def _topic_queue(self) -> str | None:
+        """Return the queue of a message from a topic exchange, if its routing key identifies one.
+
+        With quorum queues Celery otherwise sends a delayed message to the task's default queue, which may have no worker.
+        """
+        delivery = self.request.delivery_info or {}
+        routing_key, was_delayed = _DELAY_PREFIX.subn("", delivery.get("routing_key") or "")
+        names: list[str] = [
+            name
+            for name, queue in self.app.amqp.queues.consume_from.items()
+            if queue.routing_key == routing_key
+            and getattr(queue.exchange, "type", None) == "topic"  # a queue with bindings has none
+            and (was_delayed or queue.exchange.name == delivery.get("exchange"))
+        ]
+        return names[0] if len(names) == 1 else None
+
     def _go_back(self, error: Exception) -> NoReturn:
         """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
         request = self.request
@@ -194,6 +214,7 @@ class _GuardedTask(_Task):
         }
         again = self.signature_from_request(
             request,
+            queue=self._topic_queue(),
             countdown=seconds,
             retries=request.retries,
             headers={**headers, ATTEMPTS_HEADER: attempts + 1},

@@ -31,6 +31,7 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.contrib import process_owner
 from holdfast.contrib._intercept import intercept
+from holdfast.exits import is_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -110,7 +111,12 @@ class LockedCommand(BaseCommand):
             return handle(*args, **options)
         if not self._is_locked:
             return self._run_locked(self.handle, args, options)
-        output = handle(*args, **options)
+        try:
+            output = handle(*args, **options)
+        except BaseException as error:
+            if is_failure(error):  # an override may catch it before it reaches the lock
+                self.grant.mark_failed()
+            raise
         if inspect.iscoroutine(output) or inspect.isgenerator(output):
             output.close()
             raise TypeError(
@@ -131,9 +137,6 @@ class LockedCommand(BaseCommand):
         self._is_locked = True
         try:
             return body(*args, **options)
-        except (Exception, KeyboardInterrupt):
-            self.grant.mark_failed()  # an override may catch the error before it reaches the lock
-            raise
         finally:
             self._is_locked = False
 
@@ -206,10 +209,11 @@ class _Losing:
         self._is_running = False
         self._has_interrupted = False
 
-    def lost(self, _grant: Grant) -> None:
+    def lost(self, grant: Grant) -> None:
         with self._gate:
             if self._is_running:
                 self._has_interrupted = True
+                grant.mark_failed()  # the interrupt is suppressed before it reaches the lock
                 # A real signal: it also ends a call that waits in the system, for a socket above all.
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 

@@ -1,0 +1,393 @@
+"""How each delivery of a Celery task ends, through Celery's own tracer and without a worker."""
+
+from __future__ import annotations
+
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery, Task
+from celery.app.trace import build_tracer
+from celery.exceptions import Ignore, ImproperlyConfigured, Retry, SoftTimeLimitExceeded
+
+import holdfast
+from holdfast.contrib.celery import ATTEMPTS_HEADER, LockedTask, OnceTask, client_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from conftest import Locks
+
+KEY = "payments/1"
+both_classes = pytest.mark.parametrize("kind", [LockedTask, OnceTask])
+both_orders = pytest.mark.parametrize("order", [1, -1], ids=["holdfast first", "holdfast last"])
+
+
+class CardDeclined(Exception):
+    """The provider's refusal."""
+
+
+class Payments:
+    """Defines a task that calls the mock `body`, delivers messages to it, and records what it publishes."""
+
+    def __init__(self, app: Celery) -> None:
+        self.app = app
+        self.body = Mock(return_value="charged")
+        self.find = Mock(return_value="found")
+        self.published: list[Any] = []
+        self.task: Any = None
+
+    def define(self, *bases: type, **options: Any) -> None:
+        def collect(task: Any, payment: str, amount: int) -> object:
+            return self.body(task)
+
+        def recover(task: Any, amount: int, payment: str) -> object:
+            return self.find(task, payment, amount)
+
+        defaults: dict[str, Any] = {"lock": "payments/{payment}"}
+        if OnceTask in bases:
+            defaults = {
+                "once": "payments/{payment}",
+                "once_recover": recover,
+                "once_no_effect": CardDeclined,
+            }
+        base = type("Base", bases, {})
+        self.task = self.app.task(
+            collect, base=base, bind=True, shared=False, lazy=False, **(defaults | options)
+        )
+
+    def deliver(self, amount: int = 500, **request: Any) -> Any:
+        """Return the result of one delivery, or the type of its exception."""
+        trace = build_tracer(self.task.name, self.task, app=self.app)
+        traced = trace("id", ("1",), {"amount": amount}, {"id": "id", **request})
+        return traced.retval if traced.info is None else type(traced.info.retval)
+
+
+@pytest.fixture
+def payments(locks: Locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Payments]:
+    with Celery("tests", broker="memory://", set_as_current=False) as app:
+        app.conf.holdfast_address = locks.address
+        made = Payments(app)
+        monkeypatch.setattr(
+            "celery.canvas.Signature.apply_async",
+            lambda signature: made.published.append(signature.options),
+        )
+        yield made
+        client_of(app).close()
+
+
+def layer(around: Callable[[Callable[[], Any]], Any], *, uses_super: bool = False) -> type:
+    """Return a second base class whose `__call__` is `around(call_body)`."""
+
+    class Layer(Task):
+        def __call__(self, *args: Any, **kwargs: Any) -> Any:
+            inner = super().__call__ if uses_super else self.run
+            return around(lambda: inner(*args, **kwargs))
+
+    return Layer
+
+
+def swallow(call: Callable[[], Any]) -> None:
+    with suppress(TimeoutError):
+        call()
+
+
+@pytest.mark.parametrize("when_held", ["retry", "ignore"])
+def test_a_done_key_gives_its_result(payments: Payments, locks: Locks, when_held: str) -> None:
+    """The duplicate is not requeued. A direct call still raises."""
+    payments.define(LockedTask, lock_when_held=when_held)
+    locks.complete(KEY, "receipt")
+    assert payments.deliver() == "receipt"
+    with pytest.raises(holdfast.AlreadyDone):
+        payments.task("1", 500)
+    assert (payments.body.call_count, payments.published) == (0, [])
+
+
+@both_classes
+def test_the_result_of_a_shared_key_is_not_returned(
+    payments: Payments, locks: Locks, kind: type
+) -> None:
+    """A payment never gets the receipt that another payment left on the customer's key."""
+    payments.define(kind, lock=["customer", "payments/{payment}"])
+    locks.complete("customer", "another receipt")
+    assert payments.deliver() is holdfast.AlreadyDone
+    assert (payments.body.call_count, payments.published) == (0, [])
+
+
+@both_classes
+@pytest.mark.parametrize("when_held", ["retry", "ignore"])
+def test_a_key_in_doubt_fails_the_task(
+    payments: Payments, locks: Locks, kind: type, when_held: str
+) -> None:
+    """The task is neither requeued, retried nor dropped."""
+    payments.define(kind, lock_when_held=when_held, autoretry_for=(Exception,))
+    locks.fail_uncleanly(KEY)
+    assert payments.deliver() is holdfast.InDoubt
+    assert (payments.body.call_count, payments.published) == (0, [])
+
+
+def test_a_delayed_key_is_not_ignored(payments: Payments, locks: Locks) -> None:
+    """No other worker does the work, so the task is kept."""
+    payments.define(LockedTask, lock_when_held="ignore")
+    locks.fail_uncleanly(KEY, "delay", delay=60)
+    assert payments.deliver() is Retry
+
+
+@both_classes
+@both_orders
+def test_a_held_key_requeues_without_broker_headers(
+    payments: Payments, locks: Locks, kind: type, order: int
+) -> None:
+    """The user's headers and retry count are kept, also with a second base class and autoretry."""
+    payments.define(*(kind, layer(lambda call: call()))[::order], autoretry_for=(Exception,))
+    names = [
+        "x-death",
+        "x-first-death-queue",
+        "x-last-death-reason",
+        "x-delivery-count",
+        "x-tenant",
+    ]
+    with locks.client() as client, client.lock(KEY):
+        assert payments.deliver(headers=dict.fromkeys(names, "a"), retries=2) is Retry
+    (message,) = payments.published
+    assert (message["headers"], message["retries"]) == ({"x-tenant": "a", ATTEMPTS_HEADER: 1}, 2)
+    payments.body.assert_not_called()
+
+
+@both_classes
+@both_orders
+@pytest.mark.parametrize("uses_super", [True, False])
+def test_a_second_base_ends_inside_the_lock(
+    payments: Payments, locks: Locks, kind: type, order: int, uses_super: bool
+) -> None:
+    """The body and a commit after it both run while the key is held."""
+    other = layer(lambda call: [call(), locks.is_held(KEY)], uses_super=uses_super)
+    payments.define(*(kind, other)[::order])
+    payments.body.side_effect = lambda task: task.grant.key
+    assert payments.deliver() == [KEY, True]
+    assert not locks.is_held(KEY)
+
+
+def test_a_base_may_change_the_arguments_before_the_lock(payments: Payments) -> None:
+    """The key is made from the arguments that reach `LockedTask`."""
+
+    class Padding(LockedTask):
+        def __call__(self, payment: str, **kwargs: Any) -> Any:
+            return super().__call__(payment.zfill(3), **kwargs)
+
+    payments.define(Padding)
+    payments.body.side_effect = lambda task: task.grant.key
+    assert payments.deliver() == "payments/001"
+
+
+def test_a_body_in_another_thread_is_locked(payments: Payments) -> None:
+    """A base class cannot escape the lock through an executor."""
+    with ThreadPoolExecutor(1) as pool:
+        payments.define(layer(lambda call: pool.submit(call).result()), LockedTask)
+        payments.body.side_effect = lambda task: task.grant.key
+        assert payments.deliver() == KEY
+
+
+@both_orders
+@pytest.mark.parametrize("around", [swallow, lambda call: call()])
+def test_a_failed_body_keeps_its_checkpoint(
+    payments: Payments, locks: Locks, order: int, around: Any
+) -> None:
+    """The hold is recorded as failed, even if a base class catches the exception."""
+
+    def body(task: Any) -> None:
+        task.grant.checkpoint("half")
+        raise TimeoutError
+
+    payments.define(*(LockedTask, layer(around))[::order])
+    payments.body.side_effect = body
+    payments.deliver()
+    assert locks.last_hold(KEY) == (True, "half")
+
+
+@both_classes
+def test_an_eager_task_keeps_its_request(payments: Payments, kind: type) -> None:
+    """The body sees its id, as the body of a plain task does."""
+    payments.define(kind)
+    payments.body.side_effect = lambda task: task.request.id
+    assert payments.task.apply(("1", 500), task_id="eager").get() == "eager"
+
+
+@both_classes
+def test_a_nested_call_does_not_requeue_the_outer_message(
+    payments: Payments, locks: Locks, kind: type
+) -> None:
+    """A task that calls itself for a held key gets the error."""
+    payments.define(kind)
+    payments.body.side_effect = lambda task: task("2", 500)
+    with locks.client() as client, client.lock("payments/2"):
+        assert payments.deliver() is holdfast.NotAcquired
+    assert payments.published == []
+
+
+@pytest.mark.parametrize("result", [None, 0, {"id": "ch-1"}])
+def test_duplicates_get_the_stored_result(payments: Payments, result: object) -> None:
+    """This holds for every way to call the task. Other arguments fail without a retry."""
+    payments.define(OnceTask, autoretry_for=(Exception,))
+    payments.body.return_value = result
+    task = payments.task
+    assert [task.run("1", 500), payments.deliver(), task("1", 500)] == [result] * 3
+    assert payments.deliver(amount=501) is holdfast.PayloadMismatch
+    assert (payments.body.call_count, payments.published) == (1, [])
+
+
+def test_payload_and_retain_are_passed_on(payments: Payments, locks: Locks) -> None:
+    """Only the chosen arguments count, and the record has the chosen lifetime."""
+    payments.define(OnceTask, once_payload="payment", once_retain=600)
+    assert payments.deliver() == payments.deliver(amount=501) == "charged"
+    with locks.client() as client, pytest.raises(holdfast.AlreadyDone) as done:
+        client.lock(KEY).acquire()
+    assert done.value.remaining <= 600
+
+
+@pytest.mark.parametrize(
+    ("effect", "first", "second"),
+    [
+        (CardDeclined, CardDeclined, "charged"),
+        (lambda task: task.retry(exc=CardDeclined()), Retry, "charged"),
+        (TimeoutError, TimeoutError, "found"),
+        (lambda task: task.retry(), Retry, "found"),
+        (lambda task: str(task.retry(throw=False)), Retry, "found"),
+        (Ignore, Ignore, "found"),
+        (SoftTimeLimitExceeded, SoftTimeLimitExceeded, "found"),
+        (holdfast.NotAcquired("a nested lock"), holdfast.NotAcquired, "found"),
+        (holdfast.LockLost("a nested lock"), holdfast.LockLost, "found"),
+        (lambda _: object(), holdfast.ResultNotStorable, "found"),
+    ],
+)
+def test_only_no_effect_lets_the_body_run_again(
+    payments: Payments, effect: Any, first: type, second: str
+) -> None:
+    """Every other end leads to recovery. Errors of the body are never requeued."""
+    payments.define(OnceTask)
+    payments.body.side_effect = effect
+    assert payments.deliver() is first
+    assert len(payments.published) == (first is Retry)
+    payments.body.side_effect = None
+    assert payments.deliver() == second
+
+
+def test_autoretry_covers_body_and_recovery(payments: Payments) -> None:
+    """A decline leaves no doubt, a failed recovery keeps the doubt, and `NOT_DONE` runs the body."""
+    payments.define(OnceTask, autoretry_for=(Exception,))
+    payments.body.side_effect = [CardDeclined, TimeoutError, "charged"]
+    payments.find.side_effect = [CardDeclined, holdfast.NOT_DONE]
+    assert [payments.deliver() for _ in range(4)] == [Retry, Retry, Retry, "charged"]
+    assert [call.args for call in payments.find.mock_calls] == [(payments.task, "1", 500)] * 2
+
+
+def test_without_recover_an_operator_decides(payments: Payments, locks: Locks) -> None:
+    """The task fails with `InDoubt` until the key is resolved."""
+    payments.define(OnceTask, once_recover=None)
+    payments.body.side_effect = TimeoutError
+    assert [payments.deliver(), payments.deliver()] == [TimeoutError, holdfast.InDoubt]
+    with locks.client() as client:
+        assert client.resolve(KEY, token=1, reason="checked", operator="test", result="receipt")
+    assert payments.deliver() == "receipt"
+
+
+def test_a_lost_lock_requeues_for_recovery(payments: Payments, locks: Locks) -> None:
+    """The body has run but its result was refused, so the task comes back and finds it."""
+    payments.define(OnceTask)
+    payments.body.side_effect = lambda _: locks.expire_all()
+    assert [payments.deliver(), payments.deliver()] == [Retry, "found"]
+
+
+@both_orders
+@pytest.mark.parametrize(
+    ("around", "effect", "first", "second"),
+    [
+        pytest.param(swallow, TimeoutError, TimeoutError, "found", id="swallows"),
+        pytest.param(
+            lambda call: swallow(call) or call(), TimeoutError, RuntimeError, "found", id="repeats"
+        ),
+        pytest.param(lambda call: int(call()), None, ValueError, "found", id="fails afterwards"),
+        pytest.param(lambda call: int("x"), None, ValueError, "charged", id="fails before"),
+        pytest.param(lambda call: None, None, RuntimeError, "found", id="skips"),
+    ],
+)
+def test_a_second_base_cannot_fake_or_repeat_an_attempt(
+    payments: Payments, order: int, around: Any, effect: Any, first: type, second: str
+) -> None:
+    """The key is done only if body and base class both succeed. Recovery runs inside the base class too."""
+    behaviour = Mock(side_effect=around)
+    payments.define(*(OnceTask, layer(behaviour))[::order])
+    payments.body.side_effect = effect
+    assert payments.deliver() is first
+    behaviour.side_effect = lambda call: [call()]
+    assert payments.deliver() == [second]
+    assert payments.body.call_count <= 1
+
+
+def test_instrumentation_does_not_bypass_recovery(payments: Payments) -> None:
+    """Annotations and tracing libraries replace the methods of a task's class."""
+
+    def traced(method: Any) -> Any:
+        @functools.wraps(method)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return method(*args, **kwargs)
+
+        return wrapper
+
+    payments.app.conf.task_annotations = {"*": {"@__call__": traced}}
+    payments.define(OnceTask)
+    type(payments.task).run = traced(type(payments.task).run)
+    payments.body.side_effect = TimeoutError
+    assert [payments.deliver(), payments.deliver()] == [TimeoutError, "found"]
+
+
+def test_a_task_may_be_a_class(payments: Payments) -> None:
+    """`run` may call `super().run`, and `once_recover` is a method."""
+
+    class Charge(OnceTask):
+        def run(self, payment: str, amount: int) -> str:
+            raise TimeoutError
+
+        def once_recover(self, payment: str, amount: int) -> str:
+            return self.grant.key
+
+    class Collect(Charge):
+        once = "payments/{payment}"
+        autoretry_for = (TimeoutError,)
+
+        def run(self, payment: str, amount: int) -> str:
+            return super().run(payment, amount)
+
+    payments.task = payments.app.register_task(Collect())
+    assert [payments.deliver(), payments.deliver()] == [Retry, KEY]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "error", "message"),
+    [
+        (OnceTask, {"once": None}, ImproperlyConfigured, "key template"),
+        (OnceTask, {"once": "{order}"}, ValueError, "no argument 'order'"),
+        (OnceTask, {"once_recover": lambda task: None}, TypeError, "recover must accept"),
+        (OnceTask, {"once_no_effect": ["declined"]}, TypeError, "no_effect"),
+        (OnceTask, {"once_retain": 0}, ValueError, "retain"),
+        (LockedTask, {"once": "{payment}"}, ImproperlyConfigured, "base=OnceTask"),
+        (LockedTask, {"run": lambda task, payment: (yield)}, TypeError, "generator"),
+    ],
+)
+def test_bad_options_fail_at_definition(
+    payments: Payments, kind: type, options: dict[str, Any], error: type[Exception], message: str
+) -> None:
+    """They do not wait for the first payment."""
+    with pytest.raises(error, match=message):
+        payments.define(kind, **options)
+
+
+def test_the_redis_store_is_refused(redis_url: str, payments: Payments) -> None:
+    """It cannot keep attempts, so the body does not run."""
+    payments.app.conf.holdfast_address = redis_url
+    payments.define(OnceTask)
+    assert payments.deliver() is holdfast.Unsuitable
+    payments.body.assert_not_called()
