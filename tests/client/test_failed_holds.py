@@ -136,4 +136,4 @@ async def test_closing_the_client_does_not_erase_a_crash(holdfast_cluster, lost)
         await asyncio.gather(task, return_exceptions=True)
         assert (await first.read_lock("k")).checkpoint.value == "charged"
         with pytest.raises(holdfast.InDoubt):
-            await first.lock("k", require_clean=True).acquire()
+            await cluster.connect().lock("k", require_clean=True).acquire()
