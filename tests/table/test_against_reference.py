@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from reference.drawing import TIGHT, WIDE, sends, walk_operation
+from reference.attempt_walks import FEW_BYTES, FEW_RECORDS, attempt_walk_operation
+from reference.drawing import TIGHT, WIDE, Aimed, sends, walk_operation
 from reference.pair import Pair, Sends
 
-from holdfast.table import Limits
+from holdfast.table import Limits, Operation
+from holdfast.table.levels import ATTEMPTS, HIGHEST
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
@@ -26,9 +29,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     pair: Pair
 
-    @initialize(limits=st.sampled_from((WIDE, WIDE, TIGHT)))
-    def begin(self, limits: Limits) -> None:
-        self.pair = Pair(limits)
+    @initialize(
+        limits=st.sampled_from((WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)),
+        level=st.sampled_from((HIGHEST, HIGHEST, HIGHEST, 1)),
+    )
+    def begin(self, limits: Limits, level: int) -> None:
+        self.pair = Pair(limits, level)
 
     @rule(
         sends=sends,
@@ -55,15 +61,21 @@ TestMachineAgainstModel = MachineAgainstModel.TestCase
 TestMachineAgainstModel.settings = settings(max_examples=60, stateful_step_count=20, deadline=None)
 
 
-def walk(seed: int, limits: Limits) -> Counter[str]:
-    """A hundred dense entries in step with the model; returns what they met with."""
+def walk(
+    seed: int,
+    limits: Limits,
+    draw: Callable[[random.Random], Operation | Aimed] = walk_operation,
+    level: int = 1,
+) -> Counter[str]:
+    """A hundred dense entries in step with the model; returns what they met with. The tenth raises the log to `level`."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits)
     term = 1
-    for _ in range(100):
+    for number in range(1, 101):
+        pair.level = level if number >= 10 else 1
         steps = ("next",) * 30 + ("seen", "gap", "boot")
         sent: Sends = [
-            (rng.choice(("n1", "n2")), rng.choice(steps), walk_operation(rng))
+            (rng.choice(("n1", "n2")), rng.choice(steps), draw(rng))
             for _ in range(rng.choice((0, 1, 1, 2, 4, 8)))
         ]
         term += rng.random() < 0.05
@@ -73,7 +85,7 @@ def walk(seed: int, limits: Limits) -> Counter[str]:
             pair.restore()
             pair.agree_on_reads()
     pair.agree_on_reads()
-    return pair.met
+    return pair.met + Counter(pair.model.totals)
 
 
 MET: Final = """
@@ -103,5 +115,27 @@ def test_long_walks_stay_in_step_with_the_model(chunk: int) -> None:
     for seed in range(1_000 * chunk, 1_000 * chunk + 14):
         met += walk(seed, WIDE)
         met += walk(seed, TIGHT)
-    expected = {each.strip() for line in MET.strip().splitlines() for each in line.split("|")}
-    assert expected - set(met) == set()
+    assert cases_of(MET) - set(met) == set()
+
+
+MET_AT_LEVEL_5: Final = """
+attempt completed | attempt failed | attempt unclean | attempt no_effect | attempt unused | attempt expired | attempt forced
+recovery completed | recovery failed | recovery unclean | recovery no_effect | recovery unused | recovery expired | recovery forced
+granted to recover | granted after a failure | unfinished end kept | unclean end inherited | checkpoint evicted
+completed some keys | marked done | marked done after in_doubt | marked done after delay | marked done after done
+refused payload_mismatch | later refused payload_mismatch | later refused limit_reached | later refused in_doubt
+limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint_bytes_max
+"""
+
+
+def test_attempts_and_failed_holds_stay_in_step_with_the_model() -> None:
+    """The walks cross an upgrade and snapshots, and reach every rule of level 5, also at small limits."""
+    met: Counter[str] = Counter()
+    for seed in range(90):
+        limits = (WIDE, FEW_RECORDS, FEW_BYTES)[seed % 3]
+        met += walk(seed, limits, attempt_walk_operation, ATTEMPTS)
+    assert cases_of(MET_AT_LEVEL_5) - set(met) == set()
+
+
+def cases_of(text: str) -> set[str]:
+    return {each.strip() for line in text.strip().splitlines() for each in line.split("|")}

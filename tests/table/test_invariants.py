@@ -110,8 +110,20 @@ def overdue_closure(state: State) -> None:
     state.closures["done"].deadline_ms = 0
 
 
-def clean_doubt(state: State) -> None:
-    state.closures["doubt"].ended = "released"
+def evictable_doubt(state: State) -> None:
+    state.evictable["doubt"] = None
+
+
+def evictable_without_checkpoint(state: State) -> None:
+    state.evictable["unknown"] = None
+
+
+def phantom_attempt(state: State) -> None:
+    state.tally.attempts_held += 1
+
+
+def uncounted_doubt(state: State) -> None:
+    state.closures["doubt"].digest = "d1"
 
 
 def unclean_done(state: State) -> None:
@@ -204,7 +216,10 @@ BROKEN: list[tuple[Callable[[State], None], str]] = [
     (ghost_closure, "a closure is known by its key"),
     (timeless_delay, "doubt has no deadline"),
     (overdue_closure, "a closure has time left"),
-    (clean_doubt, "ended uncleanly"),
+    (evictable_doubt, "a key in doubt is not evicted"),
+    (evictable_without_checkpoint, "evictable checkpoints are stored"),
+    (phantom_attempt, "held attempts are counted"),
+    (uncounted_doubt, "attempts in doubt are counted"),
     (unclean_done, "what is done was completed"),
     (lost_result, "every result is found by its token"),
     (waits_for_doubt, "nobody waits for what time alone does not open"),

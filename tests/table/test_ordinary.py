@@ -19,6 +19,7 @@ from holdfast import wire
 from holdfast.table import (
     PLAIN,
     Acquire,
+    Attempt,
     Cancel,
     Checkpoint,
     CloseSession,
@@ -32,12 +33,14 @@ from holdfast.table import (
     Origin,
     Quota,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     Terms,
     check_invariants,
     ordinary,
     table,
 )
+from holdfast.table.levels import HIGHEST
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Session
 
@@ -102,7 +105,7 @@ class Both:
 
     def tell(self, *operations: Operation, elapsed_ms: int = 0) -> None:
         addressed = tuple((self.origin(), operation) for operation in operations)
-        entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms)
+        entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms, HIGHEST)
         outcomes = self.short.apply(entry)
         with (
             patch.object(ordinary, "applying", lambda _, operations, __: operations),
@@ -141,6 +144,8 @@ class Both:
             CloseSession(draw.choice((session, *self.short.state.sessions))),
             Cancel(session, self.last_id[session] + draw.randrange(-2, 3)),
             *(Checkpoint(session, token, "half"),) * 3,
+            ReleaseWithOutcome(session, token, draw.choice(("failed", "unclean", "unused"))),
+            Acquire((key,), session, wait_ms=300, terms=Terms(attempt=Attempt(key, "d", True))),
             Complete(session, token, "done", wire.RETAIN_MS_MIN),
             *(ForceRelease(key, None, "hung", "olga"),) * 2,
             *(Acquire((name,), "implicit", 900, request_id=0, context="t1") for name in KEYS),

@@ -1,6 +1,6 @@
 """Lock stories in text, in tests/transcripts: what is asked, then after `----` what the machine answers.
 
-    entry [+MS] [term=T]        one log entry; the indented lines below it are its operations
+    entry [+MS] [term=T] [level=L]   one log entry; the indented lines below it are its operations
       n1 acquire anna k wait=5000 as=1
     time MS [every=MS]          entries that carry nothing but time
     burst COUNT +A +B ...       so many entries with nothing but these elapsed times, in turn
@@ -26,6 +26,7 @@ import pytest
 
 from holdfast.table import (
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Checkpoint,
@@ -47,8 +48,10 @@ from holdfast.table import (
     Record,
     Refused,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     Resolve,
+    ResolveDone,
     Terms,
     Withdraw,
     check_invariants,
@@ -94,7 +97,7 @@ def read_operation(words: list[str]) -> Operation:
                 settled=int(named["settled"]) if "settled" in named else None,
                 owner=named.get("owner"),
                 context=named.get("task"),
-                terms=read_terms(named, "clean" in plain),
+                terms=read_terms(named, plain),
             )
         case "complete":
             retain_ms = int(named["retain"])
@@ -105,8 +108,13 @@ def read_operation(words: list[str]) -> Operation:
         case "force":
             token = int(named["token"]) if "token" in named else None
             return ForceRelease(plain[0], token, named["why"], named["by"])
+        case "resolve" if "result" in named:
+            done = named["result"], int(named["retain"])
+            return ResolveDone(plain[0], int(named["token"]), named["why"], named["by"], *done)
         case "resolve":
             return Resolve(plain[0], int(named["token"]), named["why"], named["by"])
+        case "release" if "outcome" in named:
+            return ReleaseWithOutcome(plain[0], int(named["token"]), cast("Any", named["outcome"]))
         case "release":
             return Release(plain[0], int(named["token"]))
         case "cancel":
@@ -120,15 +128,17 @@ def read_operation(words: list[str]) -> Operation:
     raise ValueError(f"no such operation: {words}")
 
 
-def read_terms(named: dict[str, str], require_clean: bool) -> Terms:
-    """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`."""
+def read_terms(named: dict[str, str], plain: list[str]) -> Terms:
+    """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST`, `recover`."""
+    key = plain[1].split(",")[0]
     policy, _, delay_ms = named.get("unclean", "grant").partition(":")
     return Terms(
         mode=cast("Any", named.get("mode", "exclusive")),
         limit=int(named["limit"]) if "limit" in named else None,
         on_unclean=cast("Any", policy),
         delay_ms=int(delay_ms or "0"),
-        require_clean=require_clean,
+        require_clean="clean" in plain,
+        attempt=Attempt(key, named["attempt"], "recover" in plain) if "attempt" in named else None,
     )
 
 
@@ -137,7 +147,7 @@ def write_value(value: Any) -> str:
         return "-"
     if isinstance(value, Previous):
         floor = "" if value.floor is None else f":floor={value.floor}"
-        return f"{value.token}:{value.ended}{floor}{':resolved' * value.resolved}"
+        return f"{value.token}:{value.ended}{floor}{':failed' * value.failed}{':resolved' * value.resolved}"
     if isinstance(value, Note):
         return f"{value.token}:{value.value}"
     if isinstance(value, ClosedView):
@@ -167,7 +177,9 @@ def write_outcome(outcome: Outcome) -> str:
     if getattr(outcome, "mode", "exclusive") == "exclusive":
         hidden.add("fence")
     hidden |= {
-        name for name in ("checkpoints", "limit", "forced") if not getattr(outcome, name, None)
+        name
+        for name in ("checkpoints", "limit", "forced", "recovering")
+        if not getattr(outcome, name, None)
     }
     fields = [name for name in outcome.__struct_fields__ if name not in hidden]
     values = [f"{name}={write_value(getattr(outcome, name))}" for name in fields]
@@ -190,6 +202,7 @@ class Player:
         self.machine = Machine()
         self.shadow = Machine()
         self.term = 1
+        self.level = 1
         self.last: dict[str, tuple[int, int]] = {}
 
     def origin(self, text: str) -> Origin:
@@ -203,7 +216,7 @@ class Player:
         return Origin(node, boot, sequence + 1)
 
     def apply(self, elapsed_ms: int, operations: list[tuple[Origin, Operation]]) -> list[str]:
-        entry = Entry(self.term, elapsed_ms, tuple(operations))
+        entry = Entry(self.term, elapsed_ms, tuple(operations), level=self.level)
         assert decode_entry(encode_entry(entry)) == entry
         outcomes = self.machine.apply(entry)
         assert self.shadow.apply(entry) == outcomes
@@ -228,6 +241,8 @@ class Player:
         for word in rest:
             if word.startswith("term="):
                 self.term = int(word.removeprefix("term="))
+            if word.startswith("level="):
+                self.level = int(word.removeprefix("level="))
         elapsed = [int(word) for word in rest if word.startswith("+")]
         match verb:
             case "entry":

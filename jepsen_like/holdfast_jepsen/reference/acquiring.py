@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.table import Acquire, Detached, Origin, Queued, Refused
+from holdfast_jepsen.reference import attempts
 from holdfast_jepsen.reference.records import ModelRequest, ModelSession, refused
 from holdfast_jepsen.reference.waits import closes_a_circle, steps
 
@@ -93,7 +94,7 @@ def fresh(
     queued = any(model.queue(key) for key in op.keys)
     open_to_it = not queued and all(model.free(key, op.terms) for key in op.keys)
     if open_to_it:
-        refusal = model.unclean(op.keys) if op.terms.require_clean else None
+        refusal = model.check_grant(request)
     else:
         refusal = not_to_be_had(model, op) or deadlock(model, origin, op, session, request)
     if refusal is None and (limit := limit_reached(model, request, open_to_it)) is not None:
@@ -120,15 +121,18 @@ def fresh(
 def not_to_be_had(model: Model, op: Acquire) -> Refused | None:
     for key in op.keys:
         closure = model.closure(key)
-        if closure is not None and closure.by != "delay":
-            return model.closed(closure)
+        if closure is not None and (refusal := model.check_closure(closure, op.terms)):
+            return refusal
+        running = [attempts.digest_for(key, r.terms) for r in model.holding(key)]
+        if refusal := attempts.mismatch(attempts.digest_for(key, op.terms), *running):
+            return refusal
         users = [*model.holding(key), *model.queue(key)]
         if users and users[0].terms.limit != op.terms.limit:
             return refused("conflict")
     if op.wait_ms > 0:
         return None
     standing = {r.token: model.holder(r) for key in op.keys for r in model.holding(key)}
-    delays = [c for key in op.keys if (c := model.closure(key)) is not None]
+    delays = [c for key in op.keys if (c := model.closure(key)) and c.by == "delay"]
     if delays and not standing:
         return model.closed(delays[0])
     queue = position(op.keys, model.requests)
@@ -149,9 +153,7 @@ def deadlock(
 def limit_reached(model: Model, asked: ModelRequest, open_to_it: bool) -> str | None:
     limits = model.limits
     held, waiting = model.held(), model.waiting()
-    standing = {key for r in held for key in r.keys} | {c.key for c in model.closures}
-    waited = sum(len(r.keys) for r in waiting)
-    if len(standing) + waited + len(asked.keys) > limits.keys_held_max:
+    if model.keys_in_use() + len(asked.keys) > limits.keys_held_max:
         return "keys_held_max"
     kind, users = ("holds", held) if open_to_it else ("waiters", waiting)
     for quota in limits.quotas:

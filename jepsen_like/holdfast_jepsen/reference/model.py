@@ -16,6 +16,7 @@ from holdfast.table import (
     CloseSession,
     Complete,
     Completed,
+    CompleteKeys,
     Entry,
     ForceRelease,
     ForceReleased,
@@ -31,25 +32,35 @@ from holdfast.table import (
     Refused,
     Release,
     Released,
+    ReleaseWithOutcome,
     Renewed,
     RenewSession,
     ReplaceHold,
     Resolve,
-    Resolved,
+    ResolveDone,
     SessionOpened,
     SetLease,
     Withdraw,
     Withdrawn,
 )
+from holdfast_jepsen.reference import attempts, resolving
 from holdfast_jepsen.reference.acquiring import acquire, named, quota_of_sessions
 from holdfast_jepsen.reference.records import ModelClosure, ModelRequest, ModelSession, refused
-from holdfast_jepsen.reference.table import UNCLEAN, Table
+from holdfast_jepsen.reference.table import Table
 from holdfast_jepsen.reference.waits import Step
 from holdfast_jepsen.reference.wellformed import is_wellformed
 
-SINCE_LEVEL_3 = 3
-LATER = (ForceReleaseWithin, SetLease, ReplaceHold)
-"""Operations that a log of a lower format level does not know."""
+LEASES_LEVEL = 3
+ATTEMPTS_LEVEL = 5
+
+
+def level_of(op: Operation) -> int:
+    """Return the lowest format level that knows the operation."""
+    if isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
+        return ATTEMPTS_LEVEL
+    if isinstance(op, Acquire) and op.terms.attempt:
+        return ATTEMPTS_LEVEL
+    return LEASES_LEVEL if isinstance(op, ForceReleaseWithin | SetLease | ReplaceHold) else 1
 
 
 @dataclass
@@ -137,8 +148,7 @@ class Model(Table):
             self.sessions.remove(session)
 
     def act(self, origin: Origin, operation: Operation) -> None:
-        is_known = self.level >= SINCE_LEVEL_3 or not isinstance(operation, LATER)
-        if not is_known or not is_wellformed(operation, self.limits):
+        if self.level < level_of(operation) or not is_wellformed(operation, self.limits):
             operation = Malformed("")
         match operation:
             case OpenSession(name, ttl, owner):
@@ -149,6 +159,8 @@ class Model(Table):
                 self.close_session(origin, name)
             case Acquire():
                 acquire(self, origin, operation)
+            case ReleaseWithOutcome(name, token, outcome):
+                self.say(origin, self.release(name, token, outcome))
             case Release(name, token):
                 self.say(origin, self.release(name, token))
             case Complete():
@@ -157,8 +169,10 @@ class Model(Table):
                 self.say(origin, self.checkpoint(operation))
             case ForceRelease():
                 self.force(origin, operation)
+            case ResolveDone():
+                self.say(origin, resolving.mark_done(self, operation))
             case Resolve():
-                self.resolve(origin, operation)
+                self.say(origin, resolving.reopen(self, operation))
             case SetLease():
                 self.say(origin, self.set_lease(operation))
             case ReplaceHold():
@@ -229,10 +243,10 @@ class Model(Table):
                 return request.ended
         return None
 
-    def release(self, name: str, token: int) -> Outcome:
+    def release(self, name: str, token: int, outcome: str | None = None) -> Outcome:
         request = self.hold(name, token)
         if request is not None:
-            self.end(request, "released")
+            self.end(request, "released", outcome=outcome)
             self.remove_if_implicit(request, "released")
             return Released(token)
         ended = self.ending(name, token)
@@ -249,22 +263,22 @@ class Model(Table):
         if request is None:
             self.say(origin, self.completed_before(op))
             return
-        limits = self.limits
-        done = [c for c in self.closures if c.by == "done"]
-        size = sum(len((c.result or "").encode()) for c in done)
-        if request.terms.mode != "exclusive":
+        asked = op.keys if isinstance(op, CompleteKeys) else request.work_keys
+        keys = tuple(key for key in request.work_keys if key in asked)
+        if request.terms.mode != "exclusive" or not keys or set(asked) != set(keys):
             self.say(origin, refused("conflict"))
-        elif len(done) + len(request.keys) > limits.done_max:
-            self.say(origin, refused("limit_reached", limit="done_max"))
-        elif size + len(request.keys) * len(op.result.encode()) > limits.done_bytes_max:
-            self.say(origin, refused("limit_reached", limit="done_bytes_max"))
+        elif refusal := attempts.check_room(self, keys, len(op.result.encode())):
+            self.say(origin, refusal)
         else:
-            self.end(request, "completed")
+            self.count("completed all keys" if keys == request.work_keys else "completed some keys")
+            self.end(request, "completed", done=keys)
             self.remove_if_implicit(request, "completed")
             self.say(origin, Completed(op.token, op.retain_ms))
             until = self.now + op.retain_ms
-            for key in request.keys:
-                self.close(ModelClosure(key, "done", op.token, "completed", until, op.result))
+            for key in keys:
+                done = ModelClosure(key, "done", op.token, "completed", until, op.result)
+                done.digest = attempts.digest_for(key, request.terms)
+                self.close(done)
 
     def completed_before(self, op: Complete) -> Outcome:
         ended = self.ending(op.session, op.token)
@@ -287,13 +301,24 @@ class Model(Table):
         if last and last.token == op.token and op.number and op.number <= last.number:
             return Checkpointed(op.token)
         note = Note(op.token, op.value, op.number or 0)
-        after = {**self.notes, **dict.fromkeys(request.keys, note)}
-        if len(after) > self.limits.checkpoints_max:
-            return refused("limit_reached", limit="checkpoints_max")
-        if sum(len(n.value.encode()) for n in after.values()) > self.limits.checkpoint_bytes_max:
-            return refused("limit_reached", limit="checkpoint_bytes_max")
+        after = {**self.notes, **dict.fromkeys(request.work_keys, note)}
+        victims = [key for key in self.evictable if key not in request.work_keys]
+        while (limit := self.exceeded_by(after)) is not None:
+            if not victims:
+                return refused("limit_reached", limit=limit)
+            del after[victims.pop(0)]
+        if self.notes.keys() - after.keys():
+            self.count("checkpoint evicted")
         self.notes = after
+        self.evictable = [k for k in self.evictable if k in after and k not in request.work_keys]
         return Checkpointed(op.token)
+
+    def exceeded_by(self, notes: dict[str, Note]) -> str | None:
+        """Return the name of the limit that these checkpoints exceed, or None."""
+        if len(notes) > self.limits.checkpoints_max:
+            return "checkpoints_max"
+        size = sum(len(note.value.encode()) for note in notes.values())
+        return "checkpoint_bytes_max" if size > self.limits.checkpoint_bytes_max else None
 
     # --- holds that have a session of their own ------------------------------------------------------------------------
 
@@ -321,6 +346,8 @@ class Model(Table):
         request = self.alone(op.session, op.token)
         if isinstance(request, Refused):
             return request
+        if request.terms.attempt:
+            return refused("conflict")
         following = Acquire(
             request.keys, op.successor, op.ttl_ms, owner=op.owner, context=op.context
         )
@@ -359,7 +386,6 @@ class Model(Table):
         for request in holds:
             self.end(request, "forced", floor, operator=op.operator, reason=op.reason)
             self.session_of(request).forced.append(request.token)
-            self.close_after(request)
             self.remove_if_implicit(request, "forced")
 
     def forced_before(self, op: ForceRelease) -> Outcome:
@@ -370,33 +396,6 @@ class Model(Table):
         last = self.last.get(op.key)
         return refused("not_held", last.ended if last and last.token == op.token else None)
 
-    def resolve(self, origin: Origin, op: Resolve) -> None:
-        closure = self.closure(op.key)
-        if closure is not None and closure.token != op.token:
-            closure = None
-        last = self.last.get(op.key)
-        doubt = last is not None and last.token == op.token and last.ended in UNCLEAN
-        doubt = doubt and last is not None and not last.resolved
-        self.say(origin, Resolved(doubt or closure is not None))
-        if doubt and last is not None:
-            self.last[op.key] = last.__class__(last.token, last.ended, last.floor, resolved=True)
-        if closure is not None:
-            self.closures.remove(closure)
-        if doubt or closure is not None:
-            self.event_log.append(
-                Record(
-                    len(self.event_log) + 1,
-                    "resolved",
-                    self.now,
-                    self.wall,
-                    op.token,
-                    (op.key,),
-                    ended=None if closure is None else closure.ended,
-                    operator=op.operator,
-                    reason=op.reason,
-                )
-            )
-
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
     def cancel(self, origin: Origin, name: str, request_id: int | str) -> None:
@@ -406,7 +405,8 @@ class Model(Table):
             return
         request = named(self, name, request_id)
         if request is not None and request.status == "granted":
-            self.end(request, "released")
+            outcome = "unused" if self.level >= ATTEMPTS_LEVEL else None
+            self.end(request, "released", outcome=outcome)
             self.say(origin, Cancelled(request.token))
             self.remove_if_implicit(request, "released")
             return

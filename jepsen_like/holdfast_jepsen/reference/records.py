@@ -44,6 +44,13 @@ class ModelRequest:
     horizon: int = 0
     notes: tuple[Note | None, ...] = ()
     forgotten: bool = False
+    doubt: ModelClosure | None = None
+    """The closure that this attempt has taken over."""
+
+    @property
+    def work_keys(self) -> tuple[str, ...]:
+        """Return the keys that take checkpoints and results. An attempt only locks its further keys."""
+        return self.keys[:1] if self.terms.attempt else self.keys
 
 
 @dataclass(eq=False)
@@ -54,6 +61,7 @@ class ModelClosure:
     ended: str
     deadline: int | None
     result: str | None = None
+    digest: str | None = None
 
 
 def refused(code: str, ended: str | None = None, **more: Any) -> Refused:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from holdfast import wire
 from holdfast.table import (
     ClosedView,
     Granted,
@@ -18,9 +19,11 @@ from holdfast.table import (
     Refused,
     Terms,
 )
+from holdfast_jepsen.reference import attempts
 from holdfast_jepsen.reference.records import ModelClosure, ModelRequest, ModelSession, refused
 
 UNCLEAN = ("expired", "forced")
+FAILURES = ("failed", "unclean")
 
 
 @dataclass
@@ -35,6 +38,8 @@ class Table:
     requests: list[ModelRequest] = field(default_factory=list)
     closures: list[ModelClosure] = field(default_factory=list)
     notes: dict[str, Note] = field(default_factory=dict)
+    evictable: list[str] = field(default_factory=list)
+    """Keys whose checkpoint a failed hold left, oldest first."""
     last: dict[str, Previous] = field(default_factory=dict)
     endings: list[ModelRequest] = field(default_factory=list)
     event_log: list[Record] = field(default_factory=list)
@@ -108,18 +113,41 @@ class Table:
         code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
         return refused(code, closed=self.closed_view(closure))
 
-    def unclean(self, keys: tuple[str, ...]) -> Refused | None:
-        for key in keys:
-            last = self.last.get(key)
-            if last is not None and last.ended in UNCLEAN and not last.resolved:
+    def check_closure(self, closure: ModelClosure, terms: Terms) -> Refused | None:
+        """Return the refusal of a request for a closed key, or None if the request may wait."""
+        if closure.by == "delay" or attempts.recovers(closure, terms):
+            return None
+        digest = attempts.digest_for(closure.key, terms)
+        return attempts.mismatch(closure.digest, digest) or self.closed(closure)
+
+    def keys_in_use(self) -> int:
+        standing = {key for r in self.held() for key in r.keys} | {c.key for c in self.closures}
+        return len(standing) + sum(len(r.keys) for r in self.waiting())
+
+    def is_unfinished(self, key: str) -> bool:
+        return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
+
+    def is_unclean(self, key: str) -> bool:
+        last = self.last.get(key)
+        if last is None or last.resolved:
+            return False
+        return last.ended in UNCLEAN if last.unclean is None else last.unclean
+
+    def check_grant(self, request: ModelRequest) -> Refused | None:
+        """Return why a request is refused although its keys are open, or None."""
+        if request.terms.attempt:
+            return attempts.check_room(self, request.work_keys, wire.RESULT_BYTES_MAX)
+        for key in request.keys:
+            if request.terms.require_clean and self.is_unclean(key):
+                last = self.last[key]
                 view = ClosedView(key, "in_doubt", last.token, last.ended, None)
                 return refused("in_doubt", closed=view)
         return None
 
     def free(self, key: str, terms: Terms) -> bool:
         """Nothing stands on the key that a request on these terms could not stand beside."""
-        if self.closure(key) is not None:
-            return False
+        if (closure := self.closure(key)) is not None:
+            return attempts.recovers(closure, terms)
         holds = self.holding(key)
         if not holds:
             return True
@@ -138,15 +166,18 @@ class Table:
             heads = all(self.queue(key)[0] is request for key in request.keys)
             if not heads or not all(self.free(key, request.terms) for key in request.keys):
                 continue
-            doubt = self.unclean(request.keys) if request.terms.require_clean else None
-            if doubt is None:
+            refusal = self.check_grant(request)
+            if refusal is None:
                 self.say(request.origin, self.grant(request))
             else:
-                self.refuse(request, doubt)
+                self.refuse(request, refusal)
 
     def grant(self, request: ModelRequest) -> Granted:
         self.token += 1
         self.count("grants")
+        request.doubt = self.closure(request.keys[0])
+        if request.doubt is not None:
+            self.closures.remove(request.doubt)
         opened = [next(iter(self.holding(key)), None) for key in request.keys]
         request.fences = tuple(
             self.token if first is None else first.fences[first.keys.index(key)]
@@ -181,6 +212,7 @@ class Table:
             r.horizon,
             r.notes,
             r.terms.limit,
+            None if r.doubt is None else r.doubt.token,
         )
 
     def happened(self, kind: Any, r: ModelRequest, **more: Any) -> None:
@@ -190,27 +222,80 @@ class Table:
 
     # --- ending -------------------------------------------------------------------------------------------------------
 
-    def end(self, request: ModelRequest, how: Any, floor: int | None = None, **said: str) -> None:
+    def end(
+        self,
+        request: ModelRequest,
+        how: Any,
+        floor: int | None = None,
+        *,
+        outcome: str | None = None,
+        done: tuple[str, ...] = (),
+        **said: str,
+    ) -> None:
+        """End a hold and close its keys as its terms say. `done` lists the keys that it completes."""
         request.status, request.ended, request.floor = "ended", how, floor
         counted = {"expired": "expired", "forced": "forced"}.get(how, "releases")
         self.count(counted)
-        if request.terms.mode == "exclusive" and how not in UNCLEAN:
-            for key in request.keys:
-                self.notes.pop(key, None)
+        if request.terms.attempt and how == "released" and outcome is None:
+            outcome = "failed"
+        failed = outcome in FAILURES
+        if failed:
+            said = {"reason": "failed"}
+        if request.terms.mode == "exclusive" and outcome != "unused":
+            for key in request.work_keys:
+                if failed or how in UNCLEAN:
+                    self.keep_note(key, evictable=failed)
+                else:
+                    self.drop_note(key)
         self.happened("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
         for key in request.keys:
-            self.last[key] = Previous(request.token, how, floor)
+            ended = "released" if how == "completed" and key not in done else how
+            self.last[key] = self.previous_after(request, key, ended, outcome)
         while len(self.last) > self.limits.previous_max:
             oldest = min(self.last, key=lambda key: (self.last[key].token, key))
             self.horizon = max(self.horizon, self.last.pop(oldest).token)
         self.endings.append(request)
         while len(self.endings) > self.limits.endings_max:
             del self.endings[0]
+        self.close_after(request, outcome)
 
-    def close_after(self, request: ModelRequest) -> None:
+    def previous_after(self, r: ModelRequest, key: str, how: Any, outcome: str | None) -> Previous:
+        """Return what the next holder of `key` learns about the hold that ends."""
+        if outcome == "unused" and self.is_unfinished(key):
+            self.count("unfinished end kept")
+            return self.last[key]
+        failed, lost = outcome in FAILURES, how in UNCLEAN
+        if not failed and not lost:
+            return Previous(r.token, how)
+        if self.is_unclean(key):
+            self.count("unclean end inherited")
+            unclean = True
+        elif r.terms.attempt:
+            unclean = key in r.work_keys
+        else:
+            unclean = outcome != "failed"
+        return Previous(r.token, how, r.floor, False, failed, None if unclean == lost else unclean)
+
+    def keep_note(self, key: str, *, evictable: bool) -> None:
+        self.evictable = [each for each in self.evictable if each != key]
+        if evictable and key in self.notes:
+            self.evictable.append(key)
+
+    def drop_note(self, key: str) -> None:
+        self.notes.pop(key, None)
+        self.evictable = [each for each in self.evictable if each != key]
+
+    def close_after(self, request: ModelRequest, outcome: str | None) -> None:
         """What its terms say becomes of the keys of a hold that has just ended."""
         terms, how = request.terms, request.ended
-        if how not in UNCLEAN or terms.on_unclean == "grant":
+        if terms.attempt:
+            self.count(f"{'recovery' if request.doubt else 'attempt'} {outcome or how}")
+        if outcome == "unused" and request.doubt is not None:
+            self.close(request.doubt)
+        if terms.attempt and (how in UNCLEAN or outcome in FAILURES):
+            key, digest = terms.attempt.key, terms.attempt.digest
+            self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, None, digest))
+        if (how not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
             return
         for key in request.keys:
             if terms.on_unclean == "delay":
@@ -221,9 +306,11 @@ class Table:
 
     def close(self, closure: ModelClosure) -> None:
         self.closures.append(closure)
-        if closure.by != "delay":
-            for request in self.queue(closure.key):
-                self.refuse(request, self.closed(closure))
+        if closure.by == "in_doubt":
+            self.keep_note(closure.key, evictable=False)
+        for request in self.queue(closure.key):
+            if refusal := self.check_closure(closure, request.terms):
+                self.refuse(request, refusal)
 
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:
         """A wait ends without a grant; an implicit session that was this wait leaves nothing behind."""
@@ -247,7 +334,6 @@ class Table:
         for request in self.held():
             if request.session == session.name:
                 self.end(request, how)
-                self.close_after(request)
         self.remove(session, how)
         self.promote()
 

@@ -18,6 +18,7 @@ from holdfast.table import (
     Refused,
     WaiterView,
 )
+from holdfast_jepsen.reference.attempts import record_sizes
 
 if TYPE_CHECKING:
     from holdfast_jepsen.reference.model import Model
@@ -41,6 +42,7 @@ def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
 def counted(model: Model) -> dict[str, int]:
     held, totals = model.held(), model.totals
     by = Counter(closure.by for closure in model.closures)
+    records = record_sizes(model)
     return {
         "sessions": len(model.sessions),
         "holds": len(held),
@@ -49,6 +51,8 @@ def counted(model: Model) -> dict[str, int]:
         "delayed": by["delay"],
         "in_doubt": by["in_doubt"],
         "done": by["done"],
+        "attempts": len(records) - by["done"],
+        "done_bytes": sum(records.values()),
         "checkpoints": len(model.notes),
         "previous": len(model.last),
         "grants_total": totals.get("grants", 0),

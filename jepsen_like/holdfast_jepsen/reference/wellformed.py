@@ -15,6 +15,7 @@ from holdfast.table import (
     OpenSession,
     Operation,
     Resolve,
+    ResolveDone,
     Terms,
 )
 
@@ -40,13 +41,12 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and (op.request_id is None or is_request_id(op.request_id))
                 and (op.settled is None or 0 <= op.settled <= wire.INTEGER_MAX)
                 and terms_go_together(op.terms)
+                and is_attempt_valid(op.terms, op.keys[0])
                 and is_owner(op.owner)
                 and (op.context is None or is_text(op.context, 0, wire.CONTEXT_BYTES_MAX))
             )
         case Complete():
-            return wire.RETAIN_MS_MIN <= op.retain_ms <= wire.RETAIN_MS_MAX and is_value(
-                op.result, wire.RESULT_BYTES_MAX
-            )
+            return is_result_valid(op)
         case Checkpoint():
             counts = op.number is None or 1 <= op.number <= wire.INTEGER_MAX
             return counts and is_value(op.value, wire.CHECKPOINT_BYTES_MAX)
@@ -55,10 +55,25 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 is_text(op.key, 1, wire.KEY_BYTES_MAX)
                 and is_text(op.reason, 1, wire.REASON_BYTES_MAX)
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
+                and (not isinstance(op, ResolveDone) or is_result_valid(op))
             )
         case Cancel():
             return is_request_id(op.request_id)
     return True
+
+
+def is_result_valid(op: Complete | ResolveDone) -> bool:
+    is_retained = wire.RETAIN_MS_MIN <= op.retain_ms <= wire.RETAIN_MS_MAX
+    return is_retained and is_value(op.result, wire.RESULT_BYTES_MAX)
+
+
+def is_attempt_valid(terms: Terms, first_key: str) -> bool:
+    """Return whether the attempt, if any, names the first key, has a digest, and comes with no other terms."""
+    return terms.attempt is None or (
+        terms.attempt.key == first_key
+        and is_text(terms.attempt.digest, 1, wire.DIGEST_BYTES_MAX)
+        and (terms.mode, terms.on_unclean, terms.require_clean) == ("exclusive", "grant", False)
+    )
 
 
 def is_text(text: str, shortest: int, bytes_max: int) -> bool:

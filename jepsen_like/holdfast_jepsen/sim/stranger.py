@@ -12,18 +12,22 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from holdfast.table.operations import (
     PLAIN,
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Checkpoint,
     CloseSession,
     Complete,
+    CompleteKeys,
     ForceRelease,
     ForceReleaseWithin,
     OpenSession,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
     ReplaceHold,
     Resolve,
+    ResolveDone,
     SetLease,
     Terms,
 )
@@ -61,8 +65,15 @@ TERMS: Final = (
     Terms("shared", None, "grant", 0, True),
 )
 VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}")
+ATTEMPTS: Final = 0.3
+"""Share of the acquires that are attempts."""
+DIGESTS: Final = ("d1", "d1", "d1", "d2")
+OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
 ABOUT_A_HOLD: Final = (
-    *("release",) * 5,
+    *("release",) * 4,
+    *("release with outcome",) * 4,
+    "complete keys",
+    *("resolve done",) * 2,
     *("complete",) * 2,
     *("checkpoint",) * 3,
     "force",
@@ -158,8 +169,13 @@ class Stranger:
     def _acquire(self, session: str, ttl_ms: int | None) -> Acquire:
         rng = self._rng
         number = rng.choice((None, rng.below(40), rng.choice("xyz")))
+        keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
+        if rng.chance(ATTEMPTS):
+            terms = Terms(attempt=Attempt(keys[0], rng.choice(DIGESTS), rng.chance(0.7)))
+        else:
+            terms = self._slow(rng.choice(TERMS))
         asked = Acquire(
-            tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3)))),
+            keys,
             session,
             ttl_ms,
             wait_ms=rng.choice((0, 60, 250, 900)) * self._pace,
@@ -167,7 +183,7 @@ class Stranger:
             settled=rng.below(5) if rng.chance(0.1) else None,
             owner=rng.choice(OWNERS),
             context=rng.choice(CONTEXTS),
-            terms=self._slow(rng.choice(TERMS)),
+            terms=terms,
         )
         if number is not None:
             self._asked.append(asked)
@@ -206,13 +222,19 @@ class Stranger:
         return RenewSession(session)
 
     def _about(self, hold: Granted) -> Operation:
-        rng, session, token, key = self._rng, hold.session, hold.token, hold.keys[-1]
+        rng, session, token, key = self._rng, hold.session, hold.token, self._rng.choice(hold.keys)
+        value, retain_ms = rng.choice(VALUES), rng.choice((1_000, 1_400)) * self._pace
         match rng.choice(ABOUT_A_HOLD):
             case "complete":
-                retain_ms = rng.choice((1_000, 1_400)) * self._pace
-                return Complete(session, token, rng.choice(VALUES), retain_ms)
+                return Complete(session, token, value, retain_ms)
+            case "complete keys":
+                return CompleteKeys(session, token, value, retain_ms, (key,))
+            case "release with outcome":
+                return ReleaseWithOutcome(session, token, rng.choice(OUTCOMES))
+            case "resolve done":
+                return ResolveDone(key, token, "found it", "olga", value, retain_ms)
             case "checkpoint":
-                return Checkpoint(session, token, rng.choice(VALUES), rng.choice((None, 1, 2, 3)))
+                return Checkpoint(session, token, value, rng.choice((None, 1, 2, 3)))
             case "force":
                 return ForceRelease(key, token, "hung", "olga")
             case "force all":

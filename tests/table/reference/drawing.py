@@ -7,15 +7,18 @@ from dataclasses import dataclass
 from typing import Final
 
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from holdfast.table import (
     PLAIN,
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Checkpoint,
     CloseSession,
     Complete,
+    CompleteKeys,
     ForceRelease,
     Limits,
     Malformed,
@@ -23,8 +26,11 @@ from holdfast.table import (
     Operation,
     Quota,
     Release,
+    ReleaseWithOutcome,
     RenewSession,
+    ReplaceHold,
     Resolve,
+    ResolveDone,
     Terms,
     Withdraw,
 )
@@ -112,8 +118,41 @@ ACTS: Final = (
 )
 """More of what frees a key than of what closes it: otherwise the walk ends before locked doors."""
 
+LEVEL_5_ACTS: Final = (
+    *("release with outcome",) * 6,
+    *("fail with checkpoint",) * 3,
+    *("attempt closed",) * 5,
+    *("complete keys",) * 2,
+    "attempt held",
+    "cancel granted",
+    "repeat granted",
+    "replace",
+    "mark closed done",
+    "mark ended done",
+    "resolve recovered",
+)
+OUTCOMES: Final = ("failed", "failed", "unclean", "no_effect", "unused")
+DIGESTS: Final = (*("d1",) * 13, *("d2",) * 3, "")
+
 VALUES: Final = ("", "x", "psp", "é€ok")
 RETAINED: Final = (1_000, 1_400)
+
+
+def as_attempt(acquire: Acquire, pick: int) -> Acquire:
+    """Turn an acquire into an attempt. A few picks give an invalid one."""
+    key = acquire.keys[-1 if pick % 19 == 18 else 0]
+    attempt = Attempt(key, DIGESTS[pick % len(DIGESTS)], recover=pick % 7 < 5)
+    terms = acquire.terms if pick % 23 == 22 else PLAIN
+    return replace(acquire, terms=replace(terms, attempt=attempt))
+
+
+def _attempt_at(key: str, pick: int) -> Acquire:
+    keys = tuple(dict.fromkeys((key, (key, *KEYS)[pick % 5])))
+    return as_attempt(Acquire(keys, SESSIONS[pick % 3], None, pick % 4 * 300, 100 + pick), pick)
+
+
+def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
+    return ResolveDone(key, token, "found it", "olga", VALUES[pick % 4], RETAINED[pick % 2])
 
 
 def aim(model: Model, aimed: Aimed) -> Operation:
@@ -123,10 +162,14 @@ def aim(model: Model, aimed: Aimed) -> Operation:
         name = SESSIONS[pick % len(SESSIONS)]
         living = model.session(name) is not None
         return RenewSession(name) if living else OpenSession(name, 900, OWNERS.get(name))
-    if act in ("resolve", "ask closed"):
+    if act in ("resolve", "ask closed", "attempt closed", "mark closed done"):
         if not model.closures:
             return Barrier()
         closure = model.closures[pick % len(model.closures)]
+        if act == "attempt closed":
+            return _attempt_at(closure.key, pick)
+        if act == "mark closed done":
+            return _mark_done(closure.key, closure.token, pick)
         if act == "ask closed":
             delays = [each for each in model.closures if each.by == "delay"]
             closure = delays[0] if delays else closure
@@ -140,6 +183,16 @@ def _wanted(model: Model, act: str) -> list[ModelRequest]:
     match act:
         case "release" | "complete" | "checkpoint" | "force one" | "force all":
             return model.held()
+        case "release with outcome" | "complete keys" | "attempt held" | "replace":
+            return model.held()
+        case "cancel granted" | "repeat granted":
+            return [r for r in model.held() if r.name is not None]
+        case "fail with checkpoint":
+            return [r for r in model.held() if r.keys[0] in model.notes]
+        case "resolve recovered":
+            return [r for r in model.held() if r.doubt is not None]
+        case "mark ended done":
+            return model.endings[-3:]
         case "repeat":
             return [r for r in model.requests if r.name is not None and r.body is not None][-30:]
         case "want more":
@@ -166,14 +219,14 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
     match act:
         case "withdraw" if request.origin is not None:
             return Withdraw(*request.origin)
-        case "cancel" if request.name is not None:
+        case "cancel" | "cancel granted" if request.name is not None:
             return Cancel(session, request.name)
         case "want more":
             others = [each for each in KEYS if each not in request.keys] or KEYS
             wanted = (others[pick % len(others)],) if pick % 5 else KEYS[:2]
             terms = (PLAIN, PLAIN, SHARED)[pick % 5 % 3]
             return Acquire(wanted, session, None, 900, None, None, None, request.context, terms)
-        case "repeat" | "repeat waiting":
+        case "repeat" | "repeat waiting" | "repeat granted":
             keys, ttl, owner, context, terms = request.body
             wait = (0, 250, 900)[pick % 3]
             return Acquire(keys, session, ttl, wait, request.name, None, owner, context, terms)
@@ -188,6 +241,25 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
             return ForceRelease(key, None, "hung", "olga")
         case "resolve ended":
             return Resolve(key, token, "looked into it", "olga")
+        case "release with outcome":
+            return ReleaseWithOutcome(session, token, OUTCOMES[pick % 5])
+        case "fail with checkpoint":
+            return ReleaseWithOutcome(session, token, "failed")
+        case "complete keys":
+            keys = ((key,), (key,), (key, key), request.keys[::-1], (key, "a"), (), (key,))[
+                pick % 7
+            ]
+            return CompleteKeys(session, token, VALUES[pick % 4], RETAINED[pick % 2], keys)
+        case "attempt held":
+            return _attempt_at(key, pick)
+        case "replace":
+            return ReplaceHold(session, token, f"next{pick}", 300)
+        case "mark ended done":
+            return _mark_done(key, token, pick)
+        case "resolve recovered" if request.doubt is not None:
+            if pick % 3:
+                return Resolve(key, request.doubt.token, "looked into it", "olga")
+            return _mark_done(key, request.doubt.token, pick)
     return Release(session, token)
 
 
@@ -260,11 +332,14 @@ _acquires = st.builds(
     _contexts,
     st.sampled_from(TERMS),
 )
-_aimed = st.builds(Aimed, st.sampled_from(ACTS), st.integers(0, 50))
+_attempts = st.builds(as_attempt, _acquires, st.integers(0, 50))
+_aimed = st.builds(Aimed, st.sampled_from(ACTS + LEVEL_5_ACTS), st.integers(0, 50))
 _steps = st.sampled_from(("next",) * 20 + ("seen", "gap", "boot"))
 sends = st.lists(
     st.tuples(
-        st.sampled_from(("n1", "n2")), _steps, st.one_of(_invented, _acquires, _aimed, _aimed)
+        st.sampled_from(("n1", "n2")),
+        _steps,
+        st.one_of(_invented, _acquires, _attempts, _aimed, _aimed),
     ),
     max_size=6,
 )

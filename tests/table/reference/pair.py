@@ -47,6 +47,8 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += [f"granted after {each.ended}" for each in known]
         kinds += ["granted after a floor" for each in known if each.floor is not None]
         kinds += ["granted after a resolution" for each in known if each.resolved]
+        kinds += ["granted after a failure" for each in known if each.failed]
+        kinds += ["granted to recover"] * (outcome.recovering is not None)
         kinds += ["granted past the horizon"] * (outcome.previous_horizon > 0)
     elif isinstance(outcome, Completed) and outcome.remaining_ms == 0:
         kinds.append("completed, and forgotten")
@@ -59,7 +61,9 @@ def kinds_of(outcome: Outcome) -> list[str]:
 
 
 class Pair:
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, level: int = 1) -> None:
+        self.level = level
+        """The format level of the next entries."""
         self.limits = limits
         self.machine = Machine(limits)
         self.model = Model(limits)
@@ -87,7 +91,7 @@ class Pair:
             (self.origin(node, step), aim(self.model, op) if isinstance(op, Aimed) else op)
             for node, step, op in sends
         )
-        entry = Entry(term, elapsed_ms, addressed, 1_700_000_000_000 - self.model.now)
+        entry = Entry(term, elapsed_ms, addressed, 1_700_000_000_000 - self.model.now, self.level)
         assert decode_entry(encode_entry(entry)) == entry
         outcomes = self.machine.apply(entry)
         assert told(outcomes) == told(self.model.apply(entry))
@@ -116,6 +120,7 @@ class Pair:
         check_invariants(machine)
         assert machine.last_token == model.token
         assert machine.cluster_time_ms == model.now
+        assert list(machine.state.evictable) == model.evictable
         timed = [closure for closure in model.closures if closure.deadline is not None]
         assert machine.has_deadlines == bool(model.sessions or timed)
         for key in KEYS:
