@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast.extras import install_command
+from holdfast_jepsen.checker import payments
 from holdfast_jepsen.live import command as live_command
 from holdfast_jepsen.live.command import EXIT_CODES
 from holdfast_jepsen.mutation import branches
 from holdfast_jepsen.mutation import command as mutation
 from holdfast_jepsen.scoreboard import beside
+from holdfast_jepsen.workloads.mix import WORKLOADS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -94,6 +96,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
     beside.add_options(sim, sim)
     beside.add_options(replay, weakened)
+    for each in (sim, replay):
+        each.add_argument(
+            "--workload",
+            choices=WORKLOADS,
+            default="",
+            help="run this workload instead of the one that the seed draws",
+        )
     for each in (sim, replay, stock):
         each.add_argument(
             "--fault-seconds",
@@ -213,6 +222,7 @@ def _replay(options: argparse.Namespace) -> int:
     variant = _variant(options)()
     if options.mutant:
         variant = mutants.BY_NAME[options.mutant].variant().under(options.nemesis)
+        variant.workload = options.workload or variant.workload
     if options.only is not None:
         numbers = tuple(int(each) for each in options.only.split(",") if each.isdigit())
         variant = replace(variant, only=numbers)
@@ -231,6 +241,8 @@ def _replay(options: argparse.Namespace) -> int:
         f"{outcome.virtual_seconds:.1f} virtual seconds, {outcome.events} events, "
         f"{len(outcome.history.operations)} operations, {outcome.answered} answered"
     )
+    if outcome.payments:
+        print(payments.summary(outcome.payments))
     print(f"trace {outcome.trace_hash}")
     command = _again(options.seed, options)
     command += f" --mutant {options.mutant}" if options.mutant else ""
@@ -285,15 +297,16 @@ def _scoreboard(options: argparse.Namespace) -> int:
 
 
 def _variant(options: argparse.Namespace) -> Callable[[], Variant]:
-    """What `--stock` and `--nemesis` ask for."""
-    return beside.variant_of(options.nemesis, is_stock=options.stock)
+    """What `--stock`, `--nemesis` and `--workload` ask for."""
+    return beside.variant_of(options.nemesis, is_stock=options.stock, workload=options.workload)
 
 
 def _again(seed: int, options: argparse.Namespace) -> str:
     """The command that runs the same."""
-    return beside.replay(
+    command = beside.replay(
         seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
     )
+    return f"{command} --workload {options.workload}" if options.workload else command
 
 
 def _now() -> float:

@@ -18,10 +18,10 @@ SECONDS = 4.0
 
 
 def test_every_workload_is_drawn() -> None:
-    """All but the control, which is invalid by design; those of a stream of their own more seldom."""
+    """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
     drawn = Counter(mix.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
     seldom = (*mix.SELDOM, REDIS_PORT)
-    assert set(drawn) == {*mix.NAMES, *seldom, mix.ledger.FENCED}
+    assert set(drawn) == {*mix.NAMES, *seldom, mix.ledger.FENCED, mix.once.ONCE}
     assert all(0 < drawn[each] < drawn["queue"] / 2 for each in seldom)
 
 

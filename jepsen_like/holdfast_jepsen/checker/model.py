@@ -8,7 +8,8 @@ Nobody holds a key, or one token alone, or some share it; or its work is done. T
     acquire held(h)    exactly h hold the key (others may have ended); refusals are checked too
     acquire done(t)    t completed the work
     release ok(t)      t holds the keys; afterwards it does not; so if an operator ends it by force
-    complete ok(t)     t holds them alone; afterwards the work is done, and not forgotten before its time
+    complete ok(t)     t holds them alone; afterwards the work is done, and not forgotten before its time; keys that it
+                       does not name are only released
     ... not_held       t does not hold them
     read               the key is held by exactly the tokens that it tells; by nobody, if it tells none
     unknown            may take effect at any time after its call, or never: see `inference` and `Timeline`
@@ -121,7 +122,7 @@ class Model:
             holders, how, _ = after[place]
             if holders != (token,) or how != 0:
                 return None
-            after[place] = (), 0, token
+            after[place] = FREE if self.keys[place] in operation.freed else ((), 0, token)
         return tuple(after), highest
 
     def _seen_held(self, state: State, claim: Claim, frontier: int) -> State | None:

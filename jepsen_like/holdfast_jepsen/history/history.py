@@ -66,6 +66,8 @@ class Operation:
     """Of a grant: the token up to which the cluster may have forgotten how holds ended."""
     queued: int | None = None
     """Since when it certainly stood in the queues of its keys, until its grant; None: it did not wait, or nobody can say."""
+    freed: tuple[str, ...] = ()
+    """The keys that a completion releases without marking them done."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,7 +103,7 @@ def read_histories(paths: Iterable[Path]) -> History:
             row = json.loads(line)
             rows[row.pop("type"), row.pop("number")] = row
         for (kind, _), row in rows.items():
-            for name in ("keys", "fences"):
+            for name in ("keys", "fences", "freed"):
                 if name in row:
                     row[name] = tuple(row[name])
             if "holders" in row:

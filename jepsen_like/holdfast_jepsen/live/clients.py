@@ -9,6 +9,7 @@ import sys
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import TYPE_CHECKING
 
+from holdfast.exits import EXIT_STATUS
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live.client import read_histories
 from holdfast_jepsen.live.clock import draw_rate
@@ -42,7 +43,12 @@ class Clients:
         urls: list[str],
         began: int,
         skewed: bool = False,
+        backend: str = "",
     ) -> None:
+        self._backend = backend
+        self._injected_exits = (EXIT_STATUS, -SIGKILL) if backend else ()
+        """Exit statuses of payment workers that sent themselves a signal."""
+        self._replacing = asyncio.Lock()
         self.directory = directory
         self._workload = workload
         self._seed = seed
@@ -86,15 +92,23 @@ class Clients:
 
     async def replace(self, place: int) -> bool:
         """kill -9, and another takes its place. False: it was gone already."""
-        process = self._places[place]
-        was_there = process.returncode is None
-        if was_there:
-            process.send_signal(SIGKILL)
-            await process.wait()
-        else:
-            self._ended_by_itself(process.returncode)
-        self._places[place] = await self._new()
+        async with self._replacing:
+            process = self._places[place]
+            was_there = process.returncode is None
+            if was_there:
+                process.send_signal(SIGKILL)
+                await process.wait()
+            else:
+                self._ended_by_itself(process.returncode)
+            self._places[place] = await self._new()
         return was_there
+
+    async def restart_exited(self) -> None:
+        """Replace the workers that an injected signal has ended."""
+        async with self._replacing:
+            for place, process in enumerate(self._places):
+                if process.returncode in self._injected_exits:
+                    self._places[place] = await self._new()
 
     async def end(self) -> History:
         """End all; what they were told."""
@@ -116,7 +130,8 @@ class Clients:
         return read_histories(self._files)
 
     def _ended_by_itself(self, status: int | None) -> None:
-        self.broken.append(f"a client ended with {status}: see {self._log.name}")
+        if status not in self._injected_exits:
+            self.broken.append(f"a client ended with {status}: see {self._log.name}")
 
     @property
     def _log(self) -> Path:
@@ -130,7 +145,14 @@ class Clients:
         self._files.append(path)
         rate = 1.0 if self._rates is None else draw_rate(self._rates)
         specification = Specification(
-            name, self._seed, self._workload, self._urls, self._began, str(path), rate
+            name,
+            self._seed,
+            self._workload,
+            self._urls,
+            self._began,
+            str(path),
+            rate,
+            self._backend,
         )
         with self._log.open("ab") as log:
             return await asyncio.create_subprocess_exec(

@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_jepsen.checker import payments
 from holdfast_jepsen.live.plan import GROUPS
 from holdfast_jepsen.workloads.mix import WORKLOADS
 
@@ -111,6 +112,8 @@ def _tell(outcome: LiveOutcome, directory: Path, command: str) -> None:
     faults = ", ".join(f"{kind} {count}" for kind, count in sorted(outcome.fired.items()))
     before, during, after = outcome.rates
     print(f"faults that fired: {faults or 'none'}")
+    if outcome.payments:
+        print(payments.summary(outcome.payments))
     print(
         f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults"
     )

@@ -17,14 +17,16 @@ import contextlib
 import shutil
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import aiohttp
 
+from holdfast.stores.capabilities import Calls
 from holdfast_jepsen.checker import ledger as checker
+from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import disk, judge, ledger, mutant, namespaces, plan, stores
+from holdfast_jepsen.live import disk, judge, ledger, mutant, namespaces, payments, plan, stores
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld, read_histories
 from holdfast_jepsen.live.client_nemesis import ClientNemesis
 from holdfast_jepsen.live.clients import Clients
@@ -39,7 +41,9 @@ from holdfast_jepsen.live.proxies import Proxies
 from holdfast_jepsen.live.worker import mix_of
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.workloads import once
 from holdfast_jepsen.workloads.mix import ON_STORES
+from holdfast_jepsen.workloads.once.backend import Backend
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -93,6 +97,8 @@ class LiveOutcome:
     illegal_keys: tuple[str, ...] = ()
     phases: tuple[int, int, int] = (0, 0, 0)
     """When the faults began, when they were healed, and when the last word was begun: nanoseconds since the run began."""
+    payments: Counter[str] = field(default_factory=Counter)
+    """The counts of `checker.payments`, under the `once` workload."""
 
 
 async def _nothing_more(keys: Sequence[str]) -> Afterwards:
@@ -136,6 +142,12 @@ class _Stage:
     world: RealWorld
     mix: Mix
     say: Callable[[str], None]
+    payments: payments.LivePayments | None
+
+    def set_worker_fault_rate(self, rate: float) -> None:
+        """Set the probability of a fault at each step of a payment worker."""
+        if self.payments is not None:
+            self.payments.backend.fault_rate = rate
 
     def clients(self, urls: list[str], *, skewed: bool = False) -> Clients:
         """Not started yet."""
@@ -147,6 +159,7 @@ class _Stage:
             urls=urls,
             began=self.world.began_ns,
             skewed=skewed,
+            backend="" if self.payments is None else self.payments.address,
         )
 
 
@@ -170,8 +183,14 @@ async def run(options: Options, say: Callable[[str], None]) -> LiveOutcome:
     `ValueError` for a kind of fault that there is not."""
     world = RealWorld(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
     mix = mix_of(options.workload, options.seed, on_store=bool(options.store))
-    stage = _Stage(options, options.directory / "cluster", world, mix, say)
-    outcome = await (_on_store(stage) if options.store else _on_cluster(stage))
+    directory = options.directory / "cluster"
+    async with contextlib.AsyncExitStack() as stack:
+        served = None
+        if mix.name in once.NAMES:
+            backend = Backend(mix, options.seed, lambda: world.now)
+            served = await stack.enter_async_context(payments.serving(backend, directory))
+        stage = _Stage(options, directory, world, mix, say, served)
+        outcome = await (_on_store(stage) if options.store else _on_cluster(stage))
     if outcome.verdict == "valid":
         shutil.rmtree(stage.directory / "data", ignore_errors=True)
     return outcome
@@ -191,6 +210,10 @@ async def _on_store(stage: _Stage) -> LiveOutcome:
     _empty(stage.directory)
     async with contextlib.AsyncExitStack() as stack:
         store = await stack.enter_async_context(stores.running(options.store, stage.directory))
+        if stage.payments is not None and store.address.capabilities.calls is Calls.LOCKS:
+            raise Unavailable(
+                f"the workload {options.workload} needs done records; use a cluster, postgresql or sqlite"
+            )
         subject = Subject(
             f"{store.address.capabilities.store}, {store.about}",
             f"--store {store.address.shown if '://' in options.store else options.store}", [store.address.url],
@@ -253,10 +276,13 @@ async def _play(
     begin = world.now
     end = begin + int(options.seconds * SECOND)
     faults = plan.draw(Rng(options.seed, "live faults"), begin=0, end=end - begin, kinds=kinds)
-    await _faults(faults, begin, end, world, nemesis, say)
+    stage.set_worker_fault_rate(payments.FAULT_RATE)
+    await _faults(faults, begin, end, stage, nemesis, clients)
+    stage.set_worker_fault_rate(0.0)
     healing = world.now
     say("healing")
     await nemesis.heal()
+    await clients.restart_exited()
     await asyncio.sleep(around)
     phases = (begin, healing, world.now)
     history = await clients.end()
@@ -265,6 +291,10 @@ async def _play(
     nemesis.look_around()
     afterwards = await subject.look_back(history.keys())
     writes, unbalanced = ledger.decided(mix, stage.directory, history)
+    audit = Audit()
+    if stage.payments is not None:
+        audit = stage.payments.audit
+        nemesis.fired.update(stage.payments.worker_faults())
     say(f"checking {len(history.operations)} operations")
     verdict = await asyncio.to_thread(
         judge.judge,
@@ -275,6 +305,7 @@ async def _play(
             *afterwards.failures,
             *checker.check(history, writes, ()),
             *unbalanced,
+            *audit.violations,
         ],
         missing=missing,
         planned=Counter(fault.kind for fault in faults),
@@ -289,7 +320,7 @@ async def _play(
         seed=options.seed, verdict=verdict.answer, reasons=verdict.reasons, workload=options.workload,
         subject=subject, rates=verdict.rates, fired=nemesis.fired,
         plan=shifted, acts=acts, history=history, culprits=verdict.culprits,
-        illegal_keys=verdict.illegal_keys, phases=phases,
+        illegal_keys=verdict.illegal_keys, phases=phases, payments=audit.counts,
     )  # fmt: skip
 
 
@@ -301,17 +332,19 @@ async def _faults(
     faults: list[Fault],
     begin: int,
     end: int,
-    world: RealWorld,
+    stage: _Stage,
     nemesis: ClientNemesis,
-    say: Callable[[str], None],
+    clients: Clients,
 ) -> None:
     """Begin each at its time, and wait until the last has ended."""
+    world, say = stage.world, stage.say
     acting: list[asyncio.Task[None]] = []
     left = list(faults)
     while world.now < end or not all(task.done() for task in acting):
         while left and world.now >= begin + left[0].at:
             acting.append(asyncio.ensure_future(nemesis.act(left.pop(0))))
         nemesis.look_around()
+        await clients.restart_exited()
         seconds = (world.now - begin) / SECOND
         say(
             f"\r{seconds:5.0f} s of {(end - begin) / SECOND:.0f}  {sum(nemesis.fired.values())} faults of {len(faults)}"
@@ -340,6 +373,8 @@ async def _last_word(
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(LAST_WORD_SECONDS):
             await client.get_every_key(missing, LAST_WORD_TTL_MS)
+    if stage.payments is not None and not missing:
+        await stage.payments.finish(client, subject.urls)
     client.keep()
     kept.close(world.now)
     await client.aclose()

@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, NoReturn
 from holdfast.stores.address import parse_store
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld
 from holdfast_jepsen.live.ledger import shop_for
+from holdfast_jepsen.live.payments import LiveProcess
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.workloads import mix as workloads
+from holdfast_jepsen.workloads.once.worker import Worker
 
 if TYPE_CHECKING:
     from holdfast_jepsen.workloads.parameters import Mix
@@ -37,6 +39,8 @@ class Specification:
     began_ns: int
     history: str
     rate: float = 1.0
+    backend: str = ""
+    """The socket of the payment backend, under the `once` workload."""
 
     def to_json(self) -> str:
         """For the command line of the process."""
@@ -83,9 +87,18 @@ async def work(specification: Specification) -> NoReturn:
         shop=shop_for(mix, path.parent, specification.seed),
         rate=specification.rate,
     )
-    working = asyncio.ensure_future(workloads.work(client))
+    if specification.backend:
+        worker = Worker(client, LiveProcess(specification.backend, path.parent))
+        working = asyncio.ensure_future(worker.run())
+    else:
+        working = asyncio.ensure_future(workloads.work(client))
     ending = asyncio.ensure_future(ended.wait())
-    await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)
+    try:
+        await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)
+    except asyncio.CancelledError:  # an injected SIGTERM: the worker releases its locks first
+        await asyncio.wait({working})
+        await client.aclose()
+        raise
     client.keep()
     history.close(world.now)
     broken = working.exception() if working.done() else None

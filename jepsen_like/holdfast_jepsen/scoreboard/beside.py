@@ -123,13 +123,13 @@ def replay(seed: int, nemesis: str, *, is_stock: bool, fault_seconds: float) -> 
     return command + (f" --nemesis {nemesis}" if nemesis else "")
 
 
-def variant_of(nemesis: str, *, is_stock: bool) -> Callable[[], Variant]:
+def variant_of(nemesis: str, *, is_stock: bool, workload: str = "") -> Callable[[], Variant]:
     """What makes the variant, in whichever process it is to run."""
-    return functools.partial(_make, nemesis, is_stock=is_stock)
+    return functools.partial(_make, nemesis, is_stock=is_stock, workload=workload)
 
 
-def _make(nemesis: str, *, is_stock: bool) -> Variant:
+def _make(nemesis: str, *, is_stock: bool, workload: str) -> Variant:
     from holdfast_jepsen.sim import stock
     from holdfast_jepsen.sim.run import Variant
 
-    return (stock.variant() if is_stock else Variant()).under(nemesis)
+    return (stock.variant if is_stock else Variant)(workload=workload).under(nemesis)

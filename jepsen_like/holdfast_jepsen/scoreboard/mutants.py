@@ -28,8 +28,10 @@ from holdfast_coordinator.raft.kernel import Kernel
 from holdfast_coordinator.raft.memory_disk import MemoryFile
 from holdfast_coordinator.raft.peers import PeerBook, Verdict
 from holdfast_jepsen.scoreboard.member_mutants import RULES
+from holdfast_jepsen.scoreboard.once_mutants import CHANGES
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.run import Variant
+from holdfast_jepsen.workloads.once import ONCE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -225,9 +227,9 @@ def _newest_fence(_state: Any, hold: Any) -> Any:
 
 
 def _short_closure(
-    key: str, by: Any, token: int, ended: Any, deadline_ms: int, result: str
+    key: str, by: Any, token: int, ended: Any, deadline_ms: int, *rest: Any
 ) -> Closure:
-    return Closure(key, by, token, ended, deadline_ms - 900, result)
+    return Closure(key, by, token, ended, deadline_ms - 900, *rest)
 
 
 _append = EventLog.append
@@ -351,6 +353,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
            _patch(LeaseKeeper, "_renewal_failed", _renewed_in_hope, kinds=STALLS)),
     *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
+    *[Mutant(each.name, "once", each.story, _patch(each.owner, each.attribute, each.value, workload=ONCE)) for each in CHANGES],
 )  # fmt: skip
 
 

@@ -9,10 +9,12 @@ from holdfast_jepsen.sim.health import Health
 from holdfast_jepsen.sim.leaks import Leaks
 from holdfast_jepsen.sim.nodes import SKEW, Nodes
 from holdfast_jepsen.sim.pace_of_answers import PaceOfAnswers
+from holdfast_jepsen.sim.payments import SimPayments
 from holdfast_jepsen.sim.reader import Reader
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.server import SESSION_REF_KEY, Server
 from holdfast_jepsen.workloads import mix as workloads
+from holdfast_jepsen.workloads import once
 from holdfast_jepsen.workloads.recorder import session_refs
 from holdfast_jepsen.workloads.watcher import Watcher
 
@@ -52,6 +54,8 @@ class Cluster(Nodes):
         self._seed = seed
         self._client_rates = Rng(seed, "client rates")
         self._clients_made = 0
+        self.payments = SimPayments(self, seed) if mix.name in once.NAMES else None
+        self._work = workloads.work if self.payments is None else self.payments.work
         self.health = Health(self)
         self.watch.on_deposed = self.health.on_deposed
         self.leaks = Leaks(self, self._majority)
@@ -77,7 +81,7 @@ class Cluster(Nodes):
             self.leaks.start()
         for _ in range(self.mix.clients):
             self.clients.append(self.new_client())
-            self.clients[-1].start(workloads.work)
+            self.clients[-1].start(self._work)
         for number in range(1, WATCHERS + 1):
             name = f"w{number}"
             Watcher(name, self, Rng(self._seed, name), self.story).start()
@@ -105,7 +109,7 @@ class Cluster(Nodes):
         self.clients[place].crash()
         self.done_before += self.clients[place].done
         self.clients[place] = self.new_client()
-        self.clients[place].start(workloads.work)
+        self.clients[place].start(self._work)
 
     def may_be_away(self, rng: Rng) -> list[Server]:
         """A minority without which the others can go on: if a disk was replaced, its node is the one, for its vote may not count

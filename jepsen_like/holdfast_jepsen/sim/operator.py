@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.operations import ForceRelease, Resolve
+import msgspec
+
+from holdfast.table.operations import ForceRelease, Resolve, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Refused
-from holdfast.wire import Code
+from holdfast.wire import RETAIN_MS_MAX, Code
 from holdfast_jepsen.history import Operation, Seen
 from holdfast_jepsen.sim.cluster import session_ref
 from holdfast_jepsen.sim.stranger import PREFIX
 from holdfast_jepsen.sim.world import MILLISECOND
+from holdfast_jepsen.workloads.once import orders
 
 if TYPE_CHECKING:
-    from holdfast.table.records import Hold
+    from holdfast.table.records import Closure, Hold
     from holdfast_jepsen.history import History
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.rng import Rng
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
 
 NAME: Final = "operator"
 PAUSE_MS: Final = (100, 900)
+RECONCILED: Final = 0.5
+"""Share of the orders in doubt that the operator resolves. The others stay listed."""
 
 
 class Operator:
@@ -35,6 +40,7 @@ class Operator:
         self._rng = rng
         self._forces = forces
         self._forced: set[int] = set()
+        self._reviewed: set[int] = set()
 
     def start(self) -> None:
         """Look after the locks from now on."""
@@ -47,10 +53,17 @@ class Operator:
         if server.actor is None or server.node is None or not server.node.is_whole:
             return
         state = server.node.machine.state
-        closed = [each for each in state.closures.values() if each.by == "in_doubt"]
+        closed = [
+            each
+            for each in state.closures.values()
+            if each.by == "in_doubt" and each.token not in self._reviewed
+        ]
         if closed:
             closure = self._rng.choice(closed)
-            self._ask(server, Resolve(closure.key, closure.token, "looked into", NAME), None)
+            if closure.key.startswith(orders.PREFIX):
+                self._reconcile(server, closure)
+            else:
+                self._ask(server, Resolve(closure.key, closure.token, "looked into", NAME), None)
         elif self._rng.chance(self._forces):
             # Readers end together, and it would not be told who was among them.
             holds = [
@@ -62,6 +75,21 @@ class Operator:
             ]
             if holds:
                 self._force(server, self._rng.choice(holds))
+
+    def _reconcile(self, server: Server, closure: Closure) -> None:
+        """Resolve an order by the provider's books: mark it done if the money moved, and reopen it otherwise."""
+        self._reviewed.add(closure.token)
+        payments = self._cluster.payments
+        assert payments is not None
+        order = payments.backend.queue.orders.get(closure.key)  # None in a restored cluster
+        if order is None or not payments.accepts_resolutions or not self._rng.chance(RECONCILED):
+            return
+        about = closure.key, closure.token, "asked the provider", NAME
+        if reference := payments.backend.reconcile(order, closure.token):
+            result = msgspec.json.encode(orders.Receipt(reference)).decode()
+            self._ask(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
+        else:
+            self._ask(server, Resolve(*about), None)
 
     def _force(self, server: Server, hold: Hold) -> None:
         self._forced.add(hold.token)

@@ -31,7 +31,14 @@ ACQUIRE_FIELDS: Final = (
     "settled",
     "owner",
     "context",
+    "mode",
+    "limit",
+    "on_unclean",
+    "delay_ms",
+    "require_clean",
+    "attempt",
 )
+"""The fields after `context` are optional."""
 RELEASE_FIELDS: Final = ("session", "token")
 
 
@@ -65,8 +72,10 @@ class Sender:
         path, fields = (
             (recorder.ACQUIRE, ACQUIRE_FIELDS) if is_acquire else (recorder.RELEASE, RELEASE_FIELDS)
         )
-        named = zip(fields, entry[2:], strict=True)
+        named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
         body = {name: value for name, value in named if value is not None}
+        if isinstance(body.get("key"), tuple):
+            body["keys"] = list(body.pop("key"))
         asking = self._ask(sent, Request("POST", path, body), seconds)
         self._asking[sent.number] = self.loop.create_task(asking)
         return sent

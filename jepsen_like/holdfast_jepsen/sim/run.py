@@ -142,6 +142,8 @@ class Outcome:
     """What its periods were multiplied by."""
     cpu_seconds: float = 0.0
     """That it took; 0: nobody measured."""
+    payments: Counter[str] = field(default_factory=collections.Counter)
+    """The counts of `checker.payments`, under the `once` workload."""
 
 
 def run(
@@ -249,6 +251,8 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         world.at(quiet, setattr, cluster.network, "votes_late_by", latest)
     nemesis = Nemesis(cluster, plan)
     _look_after_locks(cluster, seed)
+    if cluster.payments is not None:
+        cluster.payments.schedule_faults(quiet, quiet + faults)
     phases: list[int] = []
     last: _LastWord | None = None
     try:
@@ -267,6 +271,8 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         for server in away:
             server.start()
         last.run(lambda: last.is_spoken)
+        if last.is_spoken and cluster.payments is not None:
+            cluster.payments.finish(cluster.clients[0])
         for server in cluster.servers:
             if server.node is not None and server.node.is_whole:
                 check_invariants(server.node.machine)
@@ -290,6 +296,8 @@ def _restore(
     last = _LastWord(new)
     last.run(lambda: last.is_spoken)
     new.clients[0].crash()
+    if new.payments is not None:
+        new.payments.backend.close()
     if not last.is_spoken:
         new.watch.violated(f"after a restore {last.missing}")
     lowest = min(new.watch.tokens, default=cluster.watch.last_token + 1)
@@ -334,6 +342,10 @@ def _judge(
     history.waits(watch.waited_since)
     told_by_fences(history)
     found = watch.violations + history.wrong
+    if (payments := cluster.payments) is not None:
+        payments.backend.close()
+        found += payments.audit.violations
+        nemesis.points.update(payments.backend.worker_faults)
     found += closures.check(history, cluster.story)
     found += orders.token_order(history)
     granted = {
@@ -381,6 +393,7 @@ def _judge(
         history=history,
         culprits=tuple(culprits),
         trace=world.trace,
+        payments=collections.Counter() if payments is None else payments.audit.counts,
     )
 
 

@@ -10,6 +10,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from holdfast_jepsen.checker import payments
+
 if TYPE_CHECKING:
     from pathlib import Path
     from typing import TextIO
@@ -37,6 +39,7 @@ class Tally:
     """By workload."""
     virtual: Counter[int] = field(default_factory=Counter)
     """Whole virtual seconds, by pace."""
+    payments: Counter[str] = field(default_factory=Counter)
     cpu_seconds: float = 0.0
     first: int | None = None
     last: int = 0
@@ -51,6 +54,7 @@ class Tally:
         for kind, count in outcome.fired.items():
             self.fired[kind, outcome.workload] += count
         self.points += outcome.points
+        self.payments.update(outcome.payments)
         self.virtual[outcome.pace] += round(outcome.virtual_seconds)
         self.cpu_seconds += outcome.cpu_seconds
         self.first, self.last = (
@@ -91,6 +95,8 @@ class Tally:
                 f"{point} {n}" for (each, point), n in sorted(self.points.items()) if each == kind
             )
             found.append(f"{kind}: {', '.join(at)}")
+        if self.payments:
+            found.append(payments.summary(self.payments))
         found += [f"not valid: {each}" for each in self.told]
         found += [f"never fired, so nothing is known of it: {each}" for each in self.blind]
         counts = ", ".join(f"{n} {verdict}" for verdict, n in sorted(self.seen.items()))

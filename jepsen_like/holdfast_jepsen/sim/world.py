@@ -14,6 +14,7 @@ Not known here: nodes, clients, messages.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import hashlib
 import inspect
 from collections import deque
@@ -198,7 +199,7 @@ class Actor(_EventLoop):
         self.name = name
         self.held: deque[Entry] = deque()
         self.is_dead = False
-        self._coroutines: list[Coroutine[Any, Any, Any]] = []
+        self._coroutines: list[tuple[Coroutine[Any, Any, Any], contextvars.Context]] = []
         self.has_crashed = False
         """`Crashed` was raised somewhere in it; whoever swallowed it, the actor dies after this event."""
         self.on_crash: Callable[[], None] | None = None
@@ -251,7 +252,7 @@ class Actor(_EventLoop):
         """It never does anything again."""
         self.is_dead = True
         self.held.clear()
-        for coro in self._coroutines:
+        for coro, _ in self._coroutines:
             if inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
                 coro.close()  # or Python would say that it was never awaited
         self._coroutines.clear()
@@ -264,10 +265,17 @@ class Actor(_EventLoop):
         asyncio._set_running_loop(cast("Any", self))
         try:
             while self._coroutines:
-                _close(self._coroutines.pop(0))
+                _close(*self._coroutines.pop(0))
         finally:
             asyncio._set_running_loop(before)
         self.kill()
+
+    def cancel_tasks(self) -> None:
+        """Cancel every task, in the order of creation."""
+        tasks = {task.get_coro(): task for task in asyncio.all_tasks(cast("Any", self))}
+        for coro, _ in self._coroutines:
+            if coro in tasks:
+                tasks[coro].cancel()
 
     def _resume(self, pause: int) -> None:
         if pause != self._pauses or self.is_dead:
@@ -285,7 +293,8 @@ class Actor(_EventLoop):
         return self._clock() / SECOND
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Handle:
-        del context
+        if context is not None:  # each task has its own variables, such as `current_grant()`
+            callback, args = context.run, (callback, *args)
         handle = Handle((self.world.now, 0, callback, args, self))
         self.world._present.append(handle)
         return handle
@@ -336,9 +345,10 @@ class Actor(_EventLoop):
     def create_task(
         self, coro: Coroutine[Any, Any, Any], *, name: str | None = None, context: Any = None
     ) -> asyncio.Task[Any]:
-        del context
-        self._coroutines.append(coro)
-        task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name or "task")  # type: ignore[arg-type]
+        if context is None:
+            context = contextvars.copy_context()
+        self._coroutines.append((coro, context))
+        task = asyncio.Task(coro, loop=cast("Any", self), name=name or "task", context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # a killed process ends no tasks
         if self.is_dead:
             coro.close()  # it never begins
@@ -363,12 +373,12 @@ class Actor(_EventLoop):
     def _timer_handle_cancelled(self, handle: Any) -> None: ...
 
 
-def _close(coro: Coroutine[Any, Any, Any]) -> None:
+def _close(coro: Coroutine[Any, Any, Any], context: contextvars.Context) -> None:
     if inspect.getcoroutinestate(coro) == inspect.CORO_RUNNING:
         return
     for _ in range(CLOSINGS_MAX):
         try:
-            return coro.close()
+            return context.run(coro.close)
         except RuntimeError:
             continue  # it went on to another await, as leaving an `async with` does
     raise AssertionError(f"{coro!r} does not end")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
@@ -225,6 +225,20 @@ class Client:
                 await self._clock.sleep_until(self._clock.now() + EVERY_KEY_PAUSE_SECONDS)
         await library.aclose()
 
+    def observe_requests(self, observer: Callable[[str, str], None]) -> None:
+        """Call `observer(path, phase)` at each request and response of the library."""
+        self._recorder.observer = observer
+
+    @contextlib.contextmanager
+    def lock_context(self) -> Iterator[str]:
+        """Yield a `context` for one lock. A hold with that context that outlives the block counts as leaked."""
+        note = self._new_note()
+        try:
+            yield note
+        finally:
+            self._left.add(note)
+            self._recorder.asked.pop(note, None)
+
     def has_left(self, context: str | None) -> bool:
         """Whether the lock that was asked for with this note is of no use to it any more."""
         return context is not None and context.partition(" ")[0] in self._left
@@ -269,13 +283,13 @@ class Client:
         return told
 
     def _look_at_checkpoint(self, grant: Grant) -> None:
-        """It is that of the hold before if that ended uncleanly, and none if it ended cleanly. The clean end of a reader says
-        nothing of the work: the checkpoint stays."""
+        """It is that of the hold before if that failed or ended uncleanly, and none if it ended cleanly. The clean end of a
+        reader says nothing of the work: the checkpoint stays."""
         last, found = grant.previous, grant.previous_checkpoint
         if last is None or len(grant.keys) > 1:
             return
         stored = self._history.checkpoints.get(last.token, 0)
-        is_clean = last.ended in ("released", "completed")
+        is_clean = last.ended in ("released", "completed") and not last.failed
         may_be_reader = self.mix.shared or self.mix.limit
         is_own = found is not None and found.token == last.token and int(found.value) >= stored
         if (is_clean and found is not None and not may_be_reader) or (

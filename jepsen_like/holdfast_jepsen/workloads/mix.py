@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.table import PLAIN, Terms
 from holdfast_jepsen.sim.world import MILLISECOND
-from holdfast_jepsen.workloads import ledger, payments
+from holdfast_jepsen.workloads import ledger, once, payments
 from holdfast_jepsen.workloads.careless import CARELESS, hang_up
 from holdfast_jepsen.workloads.careless import one_round as careless_round
 from holdfast_jepsen.workloads.parameters import Mix
@@ -43,7 +43,7 @@ LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 STORM = "renew-storm"
 SELDOM = (STORM, CARELESS)
 """Drawn by a stream of their own, and less often: a storm costs several times what another run does."""
-WORKLOADS = (*NAMES, *SELDOM, REDIS_PORT, *LEDGER_KEYS)
+WORKLOADS = (*NAMES, *SELDOM, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
 ON_STORES = (
     "hot-key",
     "many-keys",
@@ -51,9 +51,10 @@ ON_STORES = (
     "short-leases",
     "several-keys",
     *LEDGER_KEYS,
+    *once.NAMES,
 )
 """Those that do not need what only a cluster has."""
-LEDGER_TTL = dict.fromkeys(LEDGER_KEYS, (400, 1200))
+LEDGER_TTL = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
 LEDGER_WORK_MS = (60, 400)
 """Short leases and a slow provider: a worker that stalls stalls there, and for longer than its lease."""
 
@@ -82,6 +83,8 @@ SELDOMS = 0.06
 """Part of the others that have one of the workloads `SELDOM`."""
 REDIS_PORTS = 0.05
 """And of the rest those whose clients use the port for Redis."""
+ONCES = 0.1
+"""Share of the remaining seeds that run payments through `once`."""
 CROWD = 15
 """Sessions of each process in a storm: some seventy of all, each renewed within every second or two."""
 
@@ -95,6 +98,8 @@ def draw(rng: Rng, ledgers: Rng) -> Mix:
         name = ledgers.choice(SELDOM)
     elif ledgers.chance(REDIS_PORTS):
         name = REDIS_PORT
+    elif ledgers.chance(ONCES):
+        name = once.ONCE
     return make(name, rng)
 
 
@@ -110,6 +115,7 @@ def make(name: str, rng: Rng) -> Mix:
         "done": 4,
         CARELESS: 1,
         **LEDGER_KEYS,
+        **dict.fromkeys(once.NAMES, 4),
     }.get(name, 2)
     keys = tuple(f"k{number}" for number in range(count))
     ttl = {
@@ -119,9 +125,10 @@ def make(name: str, rng: Rng) -> Mix:
         CARELESS: (300, 1200),
         **LEDGER_TTL,
     }.get(name, (800, 4000))
-    pace = rng.choice((1, 3, 10))
+    pace = 1 if name in once.NAMES else rng.choice((1, 3, 10))
     queue = dict.fromkeys(("queue", CARELESS), (300, 1000, 2000))
-    waits = {**queue, "several-keys": (0, 500, 1500)}.get(name, (0, 0, 0, 500))
+    mixed = dict.fromkeys(("several-keys", *once.NAMES), (0, 500, 1500))
+    waits = {**queue, **mixed}.get(name, (0, 0, 0, 500))
     return Mix(
         name,
         clients=rng.between(3, 6),

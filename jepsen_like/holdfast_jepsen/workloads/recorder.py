@@ -82,6 +82,8 @@ class Recorder:
         """Operations that were answered definitely."""
         self.asked: dict[str, list[Operation]] = {}
         """By the user's note (`context=`), the first word of it: what the library asked for the sake of one acquire."""
+        self.observer: Callable[[str, str], None] = lambda path, phase: None
+        """Called with `request` before each attempt, and with `response` after its answer."""
         self._inner = inner
         self._history = history
         self._process = process
@@ -92,6 +94,8 @@ class Recorder:
         self._records: dict[tuple[object, ...], _Record] = {}
         self._keys: dict[int, tuple[str, ...]] = {}
         """Of each token that was granted."""
+        self._attempts: set[int] = set()
+        """The tokens of attempts, which complete only their first key."""
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
         """See `holdfast.connection.http.Transport`."""
@@ -100,6 +104,7 @@ class Recorder:
         record, sent = self._record_of(request), self._now()
         self._is_asked_in_vain(record)
         self._before_sending()
+        self.observer(request.path, "request")
         record.open += 1
         try:
             answer = await self._inner.attempt(endpoint, request, seconds=seconds)
@@ -112,6 +117,7 @@ class Recorder:
             raise
         record.open -= 1
         self._answered(record, request, answer, sent)
+        self.observer(request.path, "response")
         return answer
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
@@ -175,6 +181,10 @@ class Recorder:
                 made.kind = "release" if path == RELEASE else "complete"
                 made.token = body["token"]
                 made.keys = self._keys.get(made.token, ())
+                if path == COMPLETE:
+                    closed = made.keys[:1] if made.token in self._attempts else made.keys
+                    closed = body.get("keys", closed)
+                    made.freed = tuple(key for key in made.keys if key not in closed)
                 made.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
             case _ if path == CANCEL:
                 made.kind = "cancel"
@@ -209,6 +219,8 @@ class Recorder:
         self.done += 1
         if answer.status < 400:
             self._succeeded(operation, answer.body)
+            if "attempt" in (request.body or {}):
+                self._attempts.add(operation.token)
         elif operation.kind != "end":
             self._refused(record, answer.body)
 

@@ -1,0 +1,124 @@
+"""Compares the provider's books with the ledger, the cluster's closed keys and the results that callers got.
+
+After a final delivery without worker faults, every order is in one of three states:
+
+* done: the provider moved its amount once, the ledger has it, and every caller got that movement's reference;
+* declined: neither the provider nor the ledger has it;
+* in doubt: the cluster lists it, its handler has no `recover`, and the provider moved its amount at most once.
+
+One case is counted as uncovered instead of as a violation, because no lock can prevent it:
+
+    time 0  the holder of token 7 stalls, or its request to the provider is delayed
+    time 1  the holder of token 8 runs `recover`, finds nothing, and runs the body
+    time 2  the request of token 7 arrives, and the provider has forgotten the idempotency key
+
+Only that late movement is excused. All requests of an order must carry one idempotency key, so a provider that remembers its keys
+leaves nothing to excuse.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.workloads.once.orders import COLLECT
+from holdfast_jepsen.workloads.once.provider import DECLINED
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Sequence
+
+    from holdfast_jepsen.workloads.once.orders import Order
+    from holdfast_jepsen.workloads.once.provider import Movement
+
+IN_DOUBT: Final = "in doubt"
+MISMATCH: Final = "payload mismatch"
+UNCOVERED: Final = "uncovered late movements"
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The records of one order at the end of a run."""
+
+    order: Order
+    movements: Sequence[Movement]
+    idempotency_keys: Collection[str]
+    booked: int | None
+    """The amount in the ledger."""
+    closed: str | None
+    """How the cluster lists the key: `done` or `in_doubt`."""
+    outcomes: Sequence[str]
+    """Of each acknowledged delivery: a reference, `DECLINED`, `IN_DOUBT` or `MISMATCH`."""
+    altered_outcomes: Sequence[str] = ()
+    """Of the deliveries with another amount."""
+
+
+@dataclass(slots=True)
+class Audit:
+    """The violations of a run, and counts of what happened in it."""
+
+    violations: list[str] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+
+
+def check(orders: Iterable[Evidence]) -> Audit:
+    """Check every order and count the final states."""
+    audit = Audit()
+    for each in orders:
+        found = (*_check_books(each), *_check_state(each), *_check_results(each))
+        audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
+        kind = "collects" if each.order.action == COLLECT else "refunds"
+        audit.counts[f"{kind} {(each.closed or DECLINED).replace('_', ' ')}"] += 1
+        audit.counts["payload mismatches"] += each.altered_outcomes.count(MISMATCH)
+        surplus = max(0, len(each.movements) - (each.closed is not None))
+        audit.counts[UNCOVERED] += min(surplus, sum(moved.late for moved in each.movements))
+    return audit
+
+
+def references(outcomes: Iterable[str]) -> set[str]:
+    """Return the provider references among the outcomes of deliveries."""
+    return set(outcomes) - {DECLINED, IN_DOUBT, MISMATCH}
+
+
+def summary(counts: Counter[str]) -> str:
+    """Format the counts of audits as one line."""
+    return "payments: " + ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
+
+
+def _check_books(each: Evidence) -> Iterator[str]:
+    timely = [moved.token for moved in each.movements if not moved.late]
+    if len(timely) > 1:
+        yield f"the provider moved the money {len(timely)} times, under tokens {timely}"
+    if timely and each.booked is None and each.closed != "in_doubt":
+        yield "the provider moved the money, but it is neither in the ledger nor listed as in doubt"
+    if each.booked is not None and not each.movements:
+        yield "it is in the ledger, but the provider moved no money"
+    amounts = [each.booked, *(moved.amount for moved in each.movements)]
+    if set(amounts) - {None, each.order.amount}:
+        yield f"the order is for {each.order.amount}, but ledger and provider have {amounts}"
+    if len(each.idempotency_keys) > 1:
+        yield f"its requests carried {len(each.idempotency_keys)} different idempotency keys"
+
+
+def _check_state(each: Evidence) -> Iterator[str]:
+    if each.closed == "done" and each.booked is None:
+        yield "it is listed as done, but is not in the ledger"
+    if each.closed != "done" and references(each.outcomes):
+        yield "a caller got a result, but it is not listed as done"
+    has_effect = any(not moved.late for moved in each.movements)
+    if each.closed is None and (has_effect or DECLINED not in each.outcomes):
+        yield "it is neither done, declined nor listed as in doubt"
+    if each.order.recoverable and (IN_DOUBT in each.outcomes or each.closed == "in_doubt"):
+        yield "it stayed in doubt although its handler has recover"
+
+
+def _check_results(each: Evidence) -> Iterator[str]:
+    returned = references(each.outcomes)
+    if len(returned) > 1:
+        yield f"callers got different results: {sorted(returned)}"
+    if unknown := returned - {moved.reference for moved in each.movements}:
+        yield f"callers got {sorted(unknown)}, which the provider does not have for this order"
+    if MISMATCH in each.outcomes:
+        yield "the original arguments were refused as a payload mismatch"
+    if set(each.altered_outcomes) - {MISMATCH}:
+        yield "a call with another amount was not refused as a payload mismatch"

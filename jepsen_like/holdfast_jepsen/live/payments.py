@@ -1,0 +1,124 @@
+"""Runs the `once` workload on real processes.
+
+The backend runs in the harness, so its books survive every worker. Workers reach it over a Unix socket, with one connection per
+request, and send themselves real signals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import socket
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+import holdfast
+from holdfast_jepsen.checker.payments import Audit
+from holdfast_jepsen.workloads.once.backend import Backend, Request
+from holdfast_jepsen.workloads.once.orders import PREFIX
+from holdfast_jepsen.workloads.once.worker import Worker
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from holdfast_jepsen.workloads.client import Client
+
+FAULT_RATE: Final = 0.02
+"""At each step. Lower than in the simulator, because a new process takes a second to start."""
+FAULTS_FILE: Final = "worker-faults.txt"
+FINISH_SECONDS: Final = 60.0
+FINISH_SECONDS_PER_ORDER: Final = 0.1
+
+
+class LivePayments:
+    """The payment workload of one live run. `address` is the path of the backend's socket."""
+
+    def __init__(self, backend: Backend, address: str, directory: Path) -> None:
+        self.backend = backend
+        self.address = address
+        self.audit = Audit()
+        self._directory = directory
+
+    async def finish(self, client: Client, urls: list[str]) -> None:
+        """Deliver every order once more through `client`, and audit the books."""
+        orders = self.backend.stop_orders()
+        try:
+            async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(orders)):
+                await Worker(client, LiveProcess(self.address, self._directory)).finish(orders)
+                self.audit = self.backend.audit(await _closed_keys(urls))
+        except TimeoutError:
+            stuck = orders[0].key if orders else "the list of closed keys"
+            self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
+
+    def worker_faults(self) -> Counter[str]:
+        """Count the faults that workers injected, by kind."""
+        path = self._directory / FAULTS_FILE
+        lines = path.read_text().splitlines() if path.exists() else []
+        return Counter(f"worker-{line.split()[0]}" for line in lines)
+
+
+@contextlib.asynccontextmanager
+async def serving(backend: Backend, directory: Path) -> AsyncIterator[LivePayments]:
+    """Serve the backend during the block, and close it afterwards."""
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            if line := await reader.readline():  # empty if the worker was killed before it wrote
+                writer.write(backend.handle(msgspec.json.decode(line, type=Request)).encode())
+
+    # The run's own directory may exceed the 108 bytes of a socket path.
+    with contextlib.closing(backend), tempfile.TemporaryDirectory() as short:
+        address = f"{short}/backend"
+        async with await asyncio.start_unix_server(respond, address):
+            yield LivePayments(backend, address, directory)
+
+
+async def _closed_keys(urls: list[str]) -> dict[str, str]:
+    closed: dict[str, str] = {}
+    after = None
+    async with holdfast.connect(urls) as library:
+        while True:
+            page = await library.closures(PREFIX, after=after)
+            closed.update((each.key, each.by) for each in page.closed)
+            if (after := page.next) is None:
+                return closed
+
+
+class LiveProcess:
+    """Implements `worker.Process` on the current process."""
+
+    def __init__(self, address: str, directory: Path) -> None:
+        self._address = address
+        self._faults = directory / FAULTS_FILE
+
+    async def send(self, request: Request) -> str:
+        with socket.socket(socket.AF_UNIX) as connection:
+            # No await before the write: a worker that wakes from a stall sends before it notices its lost lease.
+            connection.connect(self._address)
+            connection.sendall(msgspec.json.encode(request) + b"\n")
+            connection.setblocking(False)
+            reader, writer = await asyncio.open_unix_connection(sock=connection.dup())
+        with contextlib.closing(writer):
+            return (await reader.read()).decode()
+
+    def count_fault(self, kind: str, step: str) -> None:
+        with self._faults.open("a") as file:
+            file.write(f"{kind} {step}\n")
+
+    def terminate(self) -> None:
+        """Replace the harness's SIGTERM handler with the library's, and raise the signal."""
+        asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
+        holdfast.release_on_sigterm()
+        signal.raise_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        signal.raise_signal(signal.SIGKILL)
+
+    def stall(self, seconds: float) -> None:
+        time.sleep(seconds)

@@ -1,0 +1,52 @@
+"""Mutants of `once` and of the lock table's attempts. The provider's books must expose each of them."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from holdfast.grant import Grant
+from holdfast.once import NOT_DONE, OnceFunction
+from holdfast.serialization.digest import PayloadDigest
+from holdfast.table import rules
+
+
+class Change(NamedTuple):
+    """Replaces `owner.attribute` with `value`."""
+
+    name: str
+    story: str
+    owner: Any
+    attribute: str
+    value: Any
+
+
+_close_after = rules.close_after
+
+
+def _forget_doubt_after(ending: str) -> Any:
+    """Return a `close_after` that treats this end or release outcome as one without effect."""
+
+    def close_after(
+        state: Any, hold: Any, ended: Any, changed: Any, out: Any, outcome: Any = None
+    ) -> Any:
+        if hold.terms.attempt is not None and ending in (ended, outcome):
+            outcome = "no_effect"
+        return _close_after(state, hold, ended, changed, out, outcome)
+
+    return close_after
+
+
+CHANGES: Final = (
+    Change("failure-forgets-doubt", "an attempt that raises leaves its key free",
+           rules, "close_after", _forget_doubt_after("failed")),
+    Change("expiry-forgets-doubt", "an attempt whose lease expires leaves its key free",
+           rules, "close_after", _forget_doubt_after("expired")),
+    Change("cancel-forgets-doubt", "a cancelled recovery deletes the doubt that it took over",
+           rules, "close_after", _forget_doubt_after("unused")),
+    Change("recover-skipped", "the body runs again without a call of recover",
+           OnceFunction, "_call_recover", lambda *_: NOT_DONE),
+    Change("digest-ignored", "all arguments have the same digest",
+           PayloadDigest, "__call__", lambda *_: "constant"),
+    Change("key-per-attempt", "each attempt has its own idempotency key",
+           Grant, "idempotency_key", property(lambda grant: str(grant.token))),
+)  # fmt: skip

@@ -1,0 +1,153 @@
+"""Payments through `once` agree with the provider's books under faults; the control and the mutants do not."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from live_runs import live
+
+from holdfast_jepsen.checker import payments
+from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, UNCOVERED, Evidence
+from holdfast_jepsen.command import main
+from holdfast_jepsen.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.workloads.once import CONTROL, ONCE
+from holdfast_jepsen.workloads.once.orders import COLLECT, Order
+from holdfast_jepsen.workloads.once.provider import DECLINED, Behaviour, Movement, Provider
+from holdfast_jepsen.workloads.once.worker import FAULTS
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.timeout(300)
+SEEDS_MAX = 20
+TWICE = "the provider moved the money 2 times"
+ORDER = Order("p1", COLLECT, "k0", 900, recoverable=False)
+FIRST, SECOND = Movement("psp-1", 900, 1), Movement("psp-2", 900, 2)
+DONE = Evidence(ORDER, [FIRST], {"key"}, 900, "done", ["psp-1", "psp-1"], [MISMATCH])
+DOUBT = Evidence(ORDER, [FIRST], {"key"}, None, "in_doubt", [IN_DOUBT])
+REFUSED = Evidence(ORDER, [], {"key"}, None, None, [DECLINED])
+
+
+def test_orders_that_are_done_declined_or_in_doubt_pass() -> None:
+    """An order in doubt may have stopped before the provider, before the ledger, or after both."""
+    orders = [DONE, REFUSED, DOUBT, replace(DOUBT, movements=[]), replace(DOUBT, booked=900)]
+    audit = payments.check(orders)
+    assert audit.violations == []
+    assert (audit.counts["collects in doubt"], audit.counts[UNCOVERED]) == (3, 0)
+
+
+@pytest.mark.parametrize(
+    ("order", "changes", "violation"),
+    [
+        (DONE, {"movements": [FIRST, SECOND]}, TWICE),
+        (DONE, {"movements": [FIRST, SECOND, Movement("psp-3", 900, 1, late=True)]}, TWICE),
+        (DOUBT, {"movements": [FIRST, SECOND]}, TWICE),
+        (DONE, {"movements": []}, "the provider moved no money"),
+        (DONE, {"booked": None}, "listed as done, but is not in the ledger"),
+        (DONE, {"booked": 901}, "the order is for 900"),
+        (DONE, {"closed": "in_doubt"}, "not listed as done"),
+        (DONE, {"idempotency_keys": {"a", "b"}}, "2 different idempotency keys"),
+        (DONE, {"outcomes": ["psp-1", "psp-2"]}, "different results"),
+        (DONE, {"outcomes": ["psp-2"]}, "the provider does not have"),
+        (DONE, {"outcomes": [MISMATCH]}, "original arguments were refused"),
+        (DONE, {"altered_outcomes": ["psp-1"]}, "another amount was not refused"),
+        (DOUBT, {"closed": None}, "neither in the ledger nor listed as in doubt"),
+        (DOUBT, {"order": replace(ORDER, recoverable=True)}, "although its handler has recover"),
+        (REFUSED, {"outcomes": []}, "neither done, declined nor listed"),
+        (REFUSED, {"movements": [FIRST], "booked": 900}, "neither done, declined nor listed"),
+    ],
+)
+def test_disagreeing_records_are_reported(
+    order: Evidence, changes: dict[str, Any], violation: str
+) -> None:
+    """Each rule of the checker can fail."""
+    assert violation in "\n".join(payments.check([replace(order, **changes)]).violations)
+
+
+@pytest.mark.parametrize(
+    ("key_lifetime", "searches", "uncovered", "violations"),
+    [(0, True, 1, 0), (math.inf, True, 0, 0), (0, False, 0, 1)],
+)
+def test_only_a_request_that_arrives_after_an_empty_search_is_uncovered(
+    key_lifetime: float, searches: bool, uncovered: int, violations: int
+) -> None:
+    """Token 1 reaches the provider after token 2. A remembered key prevents the second charge; a missing search is a violation."""
+    provider = Provider(Behaviour((key_lifetime,), 0.0, 0.0, 0.0), Rng(1))
+    if searches:
+        assert provider.search(ORDER, token=2) == ""
+    provider.execute(ORDER, "key", token=2, now=1)
+    provider.execute(ORDER, "key", token=1, now=2)
+    audit = payments.check([replace(DONE, movements=provider.movements[ORDER.key])])
+    assert (audit.counts[UNCOVERED], len(audit.violations)) == (uncovered, violations)
+
+
+@pytest.mark.slow
+def test_the_books_agree_under_worker_provider_and_node_faults() -> None:
+    """Seeds run until every kind of fault and every final state has occurred."""
+    variant = Variant(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
+    expected = {
+        *(f"worker-{kind}" for kind in FAULTS), *variant.kinds,
+        "collects done", "refunds done", "collects declined", "collects in doubt", "payload mismatches",
+        "timeouts after processing", "keys forgotten", "searches with a result", "searches without a result",
+    }  # fmt: skip
+    seen: Counter[str] = Counter()
+    for seed in range(SEEDS_MAX):
+        outcome = run(seed, variant=variant, fault_seconds=8.0)
+        assert outcome.verdict == "valid", (seed, outcome.reasons)
+        seen += outcome.payments + outcome.fired + Counter(kind for kind, _ in outcome.points)
+        if expected <= seen.keys():
+            break
+    assert expected - seen.keys() == set()
+
+
+@pytest.mark.slow
+def test_a_seed_replays_with_the_same_worker_faults() -> None:
+    """Signals and cancellations keep a run deterministic."""
+    first, second = (run(1, variant=Variant(workload=ONCE), fault_seconds=3.0) for _ in range(2))
+    assert any(kind.startswith("worker-") for kind, _ in first.points)
+    assert (first.trace_hash, first.payments) == (second.trace_hash, second.payments)
+
+
+@pytest.mark.slow
+def test_the_handler_made_of_lock_and_complete_charges_twice(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The control fails despite its fence and idempotency key, on a cluster without faults."""
+    options = ["--workload", CONTROL, "--only", "none", "--fault-seconds", "4"]
+    assert main(["replay", "1", *options]) == 1
+    assert TWICE in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        ("failure-forgets-doubt", TWICE),
+        ("recover-skipped", TWICE),
+        ("digest-ignored", "another amount was not refused"),
+        ("key-per-attempt", "different idempotency keys"),
+    ],
+)
+def test_the_books_expose_a_mutant(mutant: str, violation: str) -> None:
+    """The payment checker itself finds it. The slower mutants are left to the scoreboard."""
+    variant = BY_NAME[mutant].variant()
+    outcomes = (run(seed, variant=variant, fault_seconds=3.0) for seed in range(SEEDS_MAX))
+    assert any(violation in reason for outcome in outcomes for reason in outcome.reasons)
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.timeout(740)
+def test_the_books_agree_on_real_processes(tmp_path: Path) -> None:
+    """Workers inject their own faults while the leader is killed."""
+    options = ("--workload", ONCE, "--nemesis", "kill-leader", "--time", "4", "--seed", "7")
+    done = live(*options, out=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "collects done" in done.stdout
+    assert "refunds done" in done.stdout
