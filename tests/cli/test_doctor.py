@@ -442,3 +442,29 @@ def test_a_node_that_gives_no_report_is_not_always_one_that_is_gone(
     assert advice in found.advice
     shown: live.Answers = {**{f"http://{r.node}": r for r in now.reports}, "http://n3": error}
     assert live.line({}, shown).endswith(f"http://n3 {word}")
+
+
+@pytest.mark.parametrize(
+    ("done", "attempts", "size", "expected"),
+    [
+        (70, 9, 799, None),
+        (70, 10, 0, "80 of 100 (done_max);"),
+        (1, 0, 800, "use 800 of 1,000 (done_bytes_max)"),
+        (100, 0, 1_000, "(done_max) and 1,000 of 1,000"),
+    ],
+)
+def test_done_records_warn_from_80_percent(
+    done: int, attempts: int, size: int, expected: str | None
+) -> None:
+    """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
+    limits = {"done_max": 100, "done_bytes_max": 1_000}
+    empty = {"done": 0, "attempts": 0, "done_bytes": 0}
+    locks = {"done": done, "attempts": attempts, "done_bytes": size}
+    lagging = {"limits": limits, "locks": empty, "applied_index": 1}
+    found = wrong(look(n1=lagging, n2={"limits": limits, "locks": locks}))
+    if expected is None:
+        assert found == []
+    else:
+        (finding,) = found
+        assert (finding.check, finding.severity) == ("done records", "warning")
+        assert expected in finding.seen

@@ -34,6 +34,8 @@ CLOCK_PART_WARNING: Final = 0.002
 CLOCK_PART_BAD: Final = 0.01
 """The margin of a client: beyond it, a client's lease may end later than the cluster's."""
 LAG_MS_BAD: Final = 1_000
+DONE_PERCENT_WARNING: Final = 80
+"""Raising a replicated limit takes a backup and a restore, so the warning must come early."""
 DAY_MS: Final = 86_400_000
 
 
@@ -290,6 +292,27 @@ def _disks(now: Round) -> list[Finding]:
     return found or [Finding("disk", "ok", _names(now), seen)]
 
 
+def _done_records(now: Round) -> list[Finding]:
+    """Warn if done records approach a limit. Older nodes do not report their limits."""
+    reports = [report.raw for report in now.reports if "limits" in report.raw]
+    if not reports:
+        return []
+    newest = max(reports, key=lambda raw: raw["applied_index"])
+    locks, limits = newest["locks"], newest["limits"]
+    usage = {"done_max": locks["done"] + locks["attempts"], "done_bytes_max": locks["done_bytes"]}
+    high = [
+        f"{used:,} of {limits[name]:,} ({name})"
+        for name, used in usage.items()
+        if used * 100 >= limits[name] * DONE_PERCENT_WARNING
+    ]
+    if not high:
+        seen = f"below {DONE_PERCENT_WARNING} % of their limits"
+        return [Finding("done records", "ok", _names(now), seen)]
+    seen = f"results and attempts use {' and '.join(high)}; at the limit, once() is refused before its work and complete() after it"
+    advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/backup-and-restore.md)"
+    return [Finding("done records", "warning", (), seen, advice)]
+
+
 def _settings(now: Round) -> list[Finding]:
     found = []
     names = sorted({name for report in now.reports for name in report.raw["settings"]})
@@ -425,6 +448,7 @@ _CHECKS: Final[Sequence[Callable[[Round], list[Finding]]]] = (
     _versions,
     _levels,
     _disks,
+    _done_records,
     _settings,
 )
 

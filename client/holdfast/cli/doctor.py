@@ -56,7 +56,7 @@ MARKS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool) -> None:
     """Look at every node that --endpoints names: whether it answers, leads or follows, and keeps up; whether a majority is at risk;
     how its disk syncs; how fast its clock runs against the others'; versions and format levels; certificates near their end;
-    settings that differ. Each finding says what to do.
+    settings that differ; done records near their limits. Each finding says what to do.
 
     \b
     Exit codes: 0 nothing is bad (there may be warnings); 1 something is; 69 no node answered.

@@ -117,7 +117,7 @@ async def read_node_report(calls: Calls) -> NodeReportView:
     node = calls.node
     machine = await node.whole()
     return node_report_view(
-        node.status(), node.report(), machine.counts(), ready=node.is_ready, lag_ms=node.lag_ms
+        node.status(), node.report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
     )
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 ONE_IS_ENOUGH: Final = frozenset(
-    {"majority", "data directory", "lag", "disk", "disk space", "certificates"}
+    {"majority", "data directory", "lag", "disk", "disk space", "certificates", "done records"}
 )
 """The checks that one report decides."""
 

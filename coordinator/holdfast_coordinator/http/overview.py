@@ -19,6 +19,7 @@ from holdfast.table.top import TopKeys, TopSessions, owner_of, wait_chain
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.callers import identity_of
 from holdfast_coordinator.http.calls import Calls, answer, decoded, post, query
+from holdfast_coordinator.http.cluster import read_node_report
 from holdfast_coordinator.http.findings import findings
 from holdfast_coordinator.http.overview_views import (
     SHOWN_IN_LIST,
@@ -29,7 +30,6 @@ from holdfast_coordinator.http.overview_views import (
     TopLocks,
     WaitChain,
 )
-from holdfast_coordinator.http.report_views import node_report_view
 from holdfast_coordinator.http.rights import authorize, readable
 from holdfast_coordinator.http.visible import keys_shown
 
@@ -139,11 +139,7 @@ class OverviewCalls:
 
     async def findings(self, request: web.Request) -> web.Response:
         query(request, queries.NONE)
-        node = self._calls.node
-        counts = (await node.whole()).counts()
-        report = node_report_view(
-            node.status(), node.report(), counts, ready=node.is_ready, lag_ms=node.lag_ms
-        )
+        report = await read_node_report(self._calls)
         now = datetime.now(UTC)  # certificates end by the calendar
         found = findings(msgspec.to_builtins(report), int(now.timestamp() * 1000))
         views = [

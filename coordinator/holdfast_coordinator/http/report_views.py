@@ -13,7 +13,7 @@ import msgspec
 from holdfast.protocol.views import ClusterView, MemberView
 
 if TYPE_CHECKING:
-    from holdfast.table.machine import Counts
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.node.report import NodeReport, Vitals
     from holdfast_coordinator.node.types import ClusterStatus
 
@@ -68,6 +68,15 @@ class LocksView(msgspec.Struct, frozen=True):
     delayed: int
     in_doubt: int
     done: int
+    attempts: int
+    done_bytes: int
+
+
+class LimitsView(msgspec.Struct, frozen=True):
+    """The replicated limits that `holdfast doctor` compares with the counts."""
+
+    done_max: int
+    done_bytes_max: int
 
 
 class NodeReportView(msgspec.Struct, frozen=True):
@@ -91,12 +100,13 @@ class NodeReportView(msgspec.Struct, frozen=True):
     certificates: list[CertificateView]
     settings: dict[str, str]
     locks: LocksView
+    limits: LimitsView
 
 
 def node_report_view(
-    status: ClusterStatus, report: NodeReport, counts: Counts, *, ready: bool, lag_ms: int | None
+    status: ClusterStatus, report: NodeReport, machine: Machine, *, ready: bool, lag_ms: int | None
 ) -> NodeReportView:
-    vitals = report.vitals
+    vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
     levels = (report.format_level, report.format_level_min, report.format_level_max)
     return NodeReportView(
         cluster=status.cluster,
@@ -121,6 +131,7 @@ def node_report_view(
         locks=LocksView(
             *(getattr(counts, name) for name in LocksView.__struct_fields__),
         ),
+        limits=LimitsView(limits.done_max, limits.done_bytes_max),
     )
 
 
