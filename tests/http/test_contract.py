@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import unicodedata
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -19,9 +20,10 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from holdfast import wire
 from holdfast.protocol import bodies
+from holdfast.reading.spelling import hidden
 from holdfast.table import ClosedBy, Ended, Limits, Record
 from holdfast.table.event_log import Kind
-from holdfast.table.operations import Mode, OnUnclean
+from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
 from holdfast_coordinator.http import create_app, openapi_document, start_http
 
 from .openapi import DOCUMENT, SCHEMAS
@@ -60,6 +62,7 @@ async def test_every_route_is_described_and_every_description_is_a_route(node):
         ("OpenRequest", bodies.OpenBody),
         ("SessionRequest", bodies.SessionBody),
         ("AcquireRequest", bodies.AcquireBody),
+        ("Attempt", bodies.AttemptBody),
         ("ReleaseRequest", bodies.ReleaseBody),
         ("CompleteRequest", bodies.CompleteBody),
         ("CheckpointRequest", bodies.CheckpointBody),
@@ -104,8 +107,10 @@ def test_the_bounds_described_are_the_defaults():
     assert SCHEMAS["Value"]["maxLength"] == wire.RESULT_BYTES_MAX == wire.CHECKPOINT_BYTES_MAX
     assert SCHEMAS["Reason"]["maxLength"] == wire.REASON_BYTES_MAX
     assert SCHEMAS["Operator"]["maxLength"] == wire.OPERATOR_BYTES_MAX
-    retain = SCHEMAS["CompleteRequest"]["properties"]["retain_ms"]
-    assert (retain["minimum"], retain["maximum"]) == (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
+    assert SCHEMAS["Attempt"]["properties"]["digest"]["maxLength"] == wire.DIGEST_BYTES_MAX
+    for name in ("CompleteRequest", "ResolveRequest"):
+        retain = SCHEMAS[name]["properties"]["retain_ms"]
+        assert (retain["minimum"], retain["maximum"]) == (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
     for name in (
         "Key", "Prefix", "SessionId", "Ttl", "Owner", "Context", "RequestId", "Permits", "Delay", "Token", "Count",
     ):  # fmt: skip
@@ -122,6 +127,8 @@ def test_the_vocabulary_described_is_the_machines():
     assert set(SCHEMAS["ClosedBy"]["enum"]) == set(get_args(ClosedBy))
     assert set(SCHEMAS["Mode"]["enum"]) == set(get_args(Mode))
     assert set(SCHEMAS["OnUnclean"]["enum"]) == set(get_args(OnUnclean))
+    outcomes = SCHEMAS["ReleaseRequest"]["properties"]["outcome"]["enum"]
+    assert set(outcomes) == {*get_args(ReleaseOutcome), None}
     assert set(SCHEMAS["Record"]["properties"]["kind"]["enum"]) == set(get_args(Kind))
     assert list(SCHEMAS["Record"]["properties"]) == [
         *("revision", "kind", "cluster_ms", "wall_ms", "token", "keys"),
@@ -227,7 +234,19 @@ def _is_answered_as_described(
     case: schemathesis.Case, base_url: str, http: requests.Session
 ) -> None:
     excluded = NOT_EXPRESSIBLE.get(case.operation.label, [])
+    if _has_misspelled_key(case.body):
+        excluded = [positive_data_acceptance]
     case.call_and_validate(base_url=base_url, session=http, excluded_checks=excluded)
+
+
+def _has_misspelled_key(body: Any) -> bool:
+    """Return whether one of `keys` breaks the Unicode rules that the document states only in words."""
+    keys = body.get("keys") if isinstance(body, dict) else None
+    return isinstance(keys, list) and any(
+        hidden(key) or key != unicodedata.normalize("NFC", key).strip()
+        for key in keys
+        if isinstance(key, str)
+    )
 
 
 @pytest.mark.parametrize(

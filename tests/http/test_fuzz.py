@@ -54,6 +54,12 @@ TO_REQUESTS: dict[str, tuple[type[msgspec.Struct], Callable[[Any], Any]]] = {
         for path, call in CALLS.items()
     },
     **{body.__name__: (body, read) for body, read in READS.items()},
+    "attempt": (
+        bodies.AttemptBody,
+        lambda attempt: requests.acquire(
+            bodies.AcquireBody(key="k", ttl_ms=1_000, attempt=attempt), lambda: "s" * 32, LIMITS
+        ),
+    ),
 }
 OPEN, ACQUIRE = "/v1/sessions", "/v1/locks/acquire"
 
@@ -111,6 +117,7 @@ def machine_takes(operation: Any) -> None:
 
 @fuzz
 @given(name=st.sampled_from(sorted(TO_REQUESTS)), value=structured)
+@example("attempt", {"digest": "d", "recover": True})
 def test_any_structure_as_a_body(name: str, value: Any) -> None:
     for msgpack in (False, True):
         encode = msgspec.msgpack.encode if msgpack else msgspec.json.encode

@@ -27,6 +27,9 @@ info:
     refusals are `limit_reached` with `limit` `quota.holds:payments/`, say. One with `retry_after_ms` (`quota.acquires_per_second:...`)
     says that this call was not passed on, and nothing of an earlier one under the same `request_id`.
 
+    **Format level 5** is required for `attempt`, `outcome` of a release, `keys` of a complete and `result` of a resolve. Until all nodes
+    are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
+
     **Who may call.** If `access` is set in cluster.yml, a call needs an identity: `Authorization: Bearer ...`, or a client certificate;
     else it is a 401. What an identity may do is granted as `acquire`, `read`, `force` and `admin`, for keys that begin with a prefix; else it
     is a 403, which is the same whether something is there or not. Listings and events show what may be read. A session
@@ -148,7 +151,7 @@ paths:
         `mode` exclusive: the only holder of the key. `shared`: any number of holders at the same time, and no exclusive one;
         with `limit`: at most so many. All wait in one queue, in the order of their requests.
 
-        `on_unclean` says what happens to the keys if this hold expires or is forced: they are open at once (`grant`), closed
+        `on_unclean` says what happens to the keys if this hold expires, is forced or is released as `unclean`: they are open at once (`grant`), closed
         for `delay_ms` (`delay`), or closed until an operator resolves them (`refuse`). `require_clean` refuses this request rather than
         grant it on a key whose last hold ended so.
 
@@ -158,6 +161,11 @@ paths:
         `wait_ms` 0 answers `held` at once if a key is held or waited for. Otherwise the request stands in the queue of each of its
         keys. To wait again after `wait_timeout`, use a new `request_id`. To keep the place in the queue, repeat the request
         with the same one before the wait has ended. A caller that disconnects while it waits is removed from the queue.
+
+        With `attempt`, the hold is an attempt at work that must happen once. The first key names the work; further keys are only locked.
+        The grant reserves room for the result, or is refused with `limit_reached`. Every end of the hold leaves the first key in doubt,
+        except `complete`, `cancel`, and a release as `no_effect` or `unused`. If that key is held, in doubt or done under another
+        digest, the response is `payload_mismatch`.
       requestBody: {$ref: "#/components/requestBodies/Acquire"}
       responses:
         "200":
@@ -212,7 +220,7 @@ paths:
       description: |
         For `retain_ms` an acquire of its keys gets `already_done` with the result. Exclusive holds only. A repeat with the same result gets the
         same response, with the remaining time; 0 if the result has been dropped. A result is never dropped early: if no more can be stored, the
-        call is refused (`limit_reached`), and the hold continues.
+        call is refused (`limit_reached`), and the hold continues. An attempt has reserved its room, and completes only its first key.
       requestBody: {$ref: "#/components/requestBodies/Complete"}
       responses:
         "200":
@@ -237,9 +245,10 @@ paths:
       operationId: checkpoint
       summary: Store the progress of the work.
       description: |
-        The value is in every later grant of the keys, until a hold of theirs ends cleanly (`released`, `completed`). The next one replaces
+        The value is in every later grant of the keys, until a hold of theirs ends cleanly (completed, or released without a failure). The next one replaces
         it. Exclusive holds only; a token whose hold has ended is refused (`not_held`). Number the checkpoints of a hold if you ask again after a lost
         answer: one whose `number` does not rise above the last is answered in the same way and changes nothing.
+        The checkpoint of a failed hold may be evicted when a new one needs room, unless its key is in doubt.
       requestBody: {$ref: "#/components/requestBodies/Checkpoint"}
       responses:
         "200":
@@ -288,22 +297,30 @@ paths:
     post:
       tags: [operators]
       operationId: resolve
-      summary: Open a key that is closed by the hold of this token.
+      summary: Reopen a key that the hold of this token closed, or mark it as done.
       description: |
-        Closed for any reason: `in_doubt`, `delay`, or `done` (whose result is then deleted). An unclean end that has not closed the key counts
+        Without `result` the key is reopened, and the next request runs the work again.
+        It may be closed for any reason: `in_doubt`, `delay`, or `done` (whose result is then deleted). An unclean end that has not closed the key counts
         as resolved from then on, for those who `require_clean`. `resolved` is false if there is no such closure.
+
+        With `result` the key is done: for `retain_ms` an acquire gets `already_done`. This also corrects the result of a done key, and
+        closes a free key whose last hold has this token and failed, expired or was forced. The digest of an attempt is kept. A repeat
+        with the same result changes nothing, and `resolved` is true again. The done record gets a new token, so that an outdated request
+        cannot reopen it; use that token to correct or reopen it.
       requestBody: {$ref: "#/components/requestBodies/Resolve"}
       responses:
         "200":
-          description: Nothing closes it under this token.
+          description: "`resolved` says whether the token matched."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Resolved"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Resolved"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
         "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "429": {$ref: "#/components/responses/LimitReached"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
@@ -313,7 +330,7 @@ paths:
       tags: [locks]
       operationId: cancel
       summary: Withdraw an acquire by its request id.
-      description: Its waiter is removed; if it was granted meanwhile, the hold is released.
+      description: Its waiter is removed; if it was granted meanwhile, the hold is released as `unused`.
       requestBody: {$ref: "#/components/requestBodies/Cancel"}
       responses:
         "200":
@@ -737,7 +754,8 @@ paths:
       operationId: findings
       summary: What is wrong as far as this node knows, and what to do.
       description: |
-        A majority at risk, a node that is behind, a slow or full disk, certificates that expire soon. `holdfast doctor` asks all nodes and
+        A majority at risk, a node that is behind, a slow or full disk, certificates that expire soon, done records near their limits.
+        `holdfast doctor` asks all nodes and
         also compares their clocks, settings and versions.
       responses:
         "200":
@@ -1215,11 +1233,11 @@ components:
     Permits: {type: integer, minimum: 1, maximum: 1000000, description: So many may hold the key at once.}
     OnUnclean: {type: string, enum: [grant, delay, refuse], default: grant}
     Delay: {type: integer, minimum: 1, maximum: 3600000, description: Milliseconds.}
-    Ended: {type: string, enum: [released, completed, expired, forced], description: "The first two are clean, by the holder's own will."}
+    Ended: {type: string, enum: [released, completed, expired, forced], description: "The first two are the holder's own calls. A failed hold is `released`."}
     ClosedBy:
       type: string
       enum: [delay, in_doubt, done]
-      description: "`delay`: for a while. `in_doubt`: until it is resolved. `done`: the work was completed; until the result is forgotten."
+      description: "`delay`: for a while. `in_doubt`: until it is resolved or recovered. `done`: the work was completed; until the result is forgotten."
     Value: {type: string, maxLength: 4096, description: At most 4096 bytes of UTF-8; the program's own.}
     Reason: {type: string, minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: Why. The history records it. Not blank.}
     Operator: {type: string, minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: Who. The history records it. Not blank.}
@@ -1260,10 +1278,26 @@ components:
       required: [session]
       properties:
         session: {$ref: "#/components/schemas/SessionId"}
+    Attempt:
+      type: object
+      additionalProperties: false
+      required: [digest]
+      properties:
+        digest:
+          description: Identifies the arguments of the work, for example by their SHA-256. Compared as text; at most 128 bytes of UTF-8.
+          type: string
+          minLength: 1
+          maxLength: 128
+          pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
+        recover:
+          description: Accept a key that an earlier attempt left in doubt, instead of `in_doubt`. The grant then has `recovering`.
+          type: [boolean, "null"]
+          default: false
     AcquireRequest:
       description: |
         Exactly one of `key` and `keys`; at least one of `session` and `ttl_ms`; `request_id` and `settled` need `session`. `limit` goes
         with mode shared, `on_unclean` other than `grant` with mode exclusive; `delay_ms` goes with `on_unclean` delay, and is required then.
+        `attempt` goes with mode exclusive, and with neither `on_unclean` nor `require_clean`.
         A requested key has no invisible characters, no space at its ends, and is in Unicode's composed form (NFC).
       type: object
       additionalProperties: false
@@ -1291,6 +1325,7 @@ components:
           maximum: 9007199254740991
         owner: {$ref: "#/components/schemas/OptionalOwner"}
         context: {$ref: "#/components/schemas/OptionalContext"}
+        attempt: {oneOf: [{$ref: "#/components/schemas/Attempt"}, {type: "null"}]}
       allOf:
         - anyOf:
             - {required: [key, session], properties: {key: {type: string}, keys: {type: "null"}, session: {type: string}}}
@@ -1300,11 +1335,19 @@ components:
             - required: [keys, ttl_ms]
               properties: {key: {type: "null"}, keys: {type: array}, ttl_ms: {type: integer}, request_id: {type: "null"}, settled: {type: "null"}}
         - anyOf:
-            - properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: "null"}}
+            - properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: "null"}, attempt: {type: "null"}}
             - required: [on_unclean, delay_ms]
-              properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {const: delay}, delay_ms: {type: integer}}
+              properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {const: delay}, delay_ms: {type: integer}, attempt: {type: "null"}}
             - required: [mode]
-              properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: "null"}}
+              properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: "null"}, attempt: {type: "null"}}
+            - required: [attempt]
+              properties:
+                attempt: {type: object}
+                mode: {enum: [exclusive, null]}
+                limit: {type: "null"}
+                on_unclean: {enum: [grant, null]}
+                delay_ms: {type: "null"}
+                require_clean: {enum: [false, null]}
     ReleaseRequest:
       type: object
       additionalProperties: false
@@ -1312,6 +1355,16 @@ components:
       properties:
         token: {$ref: "#/components/schemas/Token"}
         session: {$ref: "#/components/schemas/SessionId"}
+        outcome:
+          description: |
+            Absent: a clean end, which deletes the checkpoint; for an attempt, the same as `failed`.
+
+            * `failed`: the work is unfinished. The checkpoint stays, and the next grant has `previous.failed`.
+            * `unclean`: as `failed`, and it triggers `on_unclean` and `require_clean`.
+            * `no_effect`: a clean end that deletes the attempt and the doubt that it was recovering.
+            * `unused`: the caller did nothing under the grant. Checkpoint, doubt and a failed or unclean `previous` stay as they were.
+          type: [string, "null"]
+          enum: [failed, unclean, no_effect, unused, null]
     CompleteRequest:
       type: object
       additionalProperties: false
@@ -1321,6 +1374,13 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         result: {$ref: "#/components/schemas/Value"}
         retain_ms: {type: integer, minimum: 1000, maximum: 2592000000}
+        keys:
+          description: The keys of the hold that are done; the others are released. Absent means all. A key that it cannot complete is a `conflict`.
+          type: [array, "null"]
+          minItems: 1
+          maxItems: 64
+          uniqueItems: true
+          items: {$ref: "#/components/schemas/Key", description: Under the spelling rules of an acquire.}
     CheckpointRequest:
       type: object
       additionalProperties: false
@@ -1352,6 +1412,14 @@ components:
         token: {$ref: "#/components/schemas/Token", description: Of the hold that closed it.}
         reason: {$ref: "#/components/schemas/Reason"}
         operator: {$ref: "#/components/schemas/Operator"}
+        result:
+          description: The work was done, with this result. At most 4096 bytes of UTF-8. The Python client's `once` reads it as JSON.
+          type: [string, "null"]
+          maxLength: 4096
+        retain_ms: {type: [integer, "null"], minimum: 1000, maximum: 2592000000, description: Only with `result`; 30 days if absent.}
+      anyOf:
+        - {properties: {retain_ms: {type: "null"}}}
+        - {required: [result], properties: {result: {type: string}}}
     LateWriteRequest:
       type: object
       additionalProperties: false
@@ -1474,7 +1542,7 @@ components:
       required: [released]
       properties: {released: {type: array, items: {$ref: "#/components/schemas/Token"}}}
     Previous:
-      description: How the last hold of the key ended. After `expired` or `forced`, work may be half done.
+      description: How the last hold of the key ended. After `expired`, `forced` or a failure, work may be half done.
       type: object
       additionalProperties: false
       required: [token, ended]
@@ -1483,6 +1551,7 @@ components:
         ended: {$ref: "#/components/schemas/Ended"}
         floor: {$ref: "#/components/schemas/Token", description: Only of a forced end; the resource refuses what is below it.}
         resolved: {type: boolean, const: true, description: Only if an operator has looked into the unclean end.}
+        failed: {type: boolean, const: true, description: Only if the hold was released with its work unfinished.}
     CheckpointNote:
       type: object
       additionalProperties: false
@@ -1491,7 +1560,7 @@ components:
         token: {$ref: "#/components/schemas/Token", description: Of the hold that wrote it.}
         value: {$ref: "#/components/schemas/Value"}
     Closure:
-      description: A free key that is not granted, and the hold that closed it.
+      description: A free key that is not granted, and the hold that closed it. If `ended` is `released`, that hold failed. A result stored by an operator has a token of its own.
       type: object
       additionalProperties: false
       required: [key, by, token, ended, remaining_ms, result]
@@ -1602,6 +1671,9 @@ components:
             - type: object
               additionalProperties: {oneOf: [{$ref: "#/components/schemas/CheckpointNote"}, {type: "null"}]}
         limit: {$ref: "#/components/schemas/Permits", description: Only if the request had one.}
+        recovering:
+          $ref: "#/components/schemas/Token"
+          description: Only if this attempt took over a key in doubt; the token of the earlier attempt. Find out what that did before doing the work.
     Released:
       type: object
       required: [released]
@@ -1731,6 +1803,9 @@ components:
       description: |
         One thing that happened. `granted`: a hold began. `ended`: it ended. `resolved`: an operator opened what was closed under this token.
         `forgotten`: a result is remembered no longer. What does not apply to a kind is absent.
+
+        The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key as
+        done instead of opening it.
       type: object
       additionalProperties: false
       required: [revision, kind, cluster_ms, wall_ms, token, keys]
@@ -1988,6 +2063,7 @@ components:
         - certificates
         - settings
         - locks
+        - limits
       properties:
         cluster: {type: string}
         node: {type: string, description: The one that answers.}
@@ -2058,7 +2134,7 @@ components:
         locks:
           description: What the log says there is; `*_total` since the cluster began.
           type: object
-          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done]
+          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes]
           properties:
             sessions: {$ref: "#/components/schemas/Count"}
             holds: {$ref: "#/components/schemas/Count"}
@@ -2071,6 +2147,15 @@ components:
             delayed: {$ref: "#/components/schemas/Count", description: "Closed keys, by what closes them."}
             in_doubt: {$ref: "#/components/schemas/Count"}
             done: {$ref: "#/components/schemas/Count"}
+            attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt. They count towards `done_max` together with `done`.}
+            done_bytes: {$ref: "#/components/schemas/Count", description: Of stored results and of the room that held attempts reserve.}
+        limits:
+          description: Replicated limits of cluster.yml.
+          type: object
+          required: [done_max, done_bytes_max]
+          properties:
+            done_max: {$ref: "#/components/schemas/Count"}
+            done_bytes_max: {$ref: "#/components/schemas/Count"}
     Alive:
       type: object
       required: [alive]
@@ -2106,6 +2191,7 @@ components:
             - closed
             - in_doubt
             - already_done
+            - payload_mismatch
             - no_longer_kept
             - conflict
             - session_expired
@@ -2159,10 +2245,10 @@ components:
         `held`: another holder has it (`holders`, `queue_length`). `wait_timeout`: the wait ended without a grant. `not_held`: granted to this
         `request_id` before, and ended since (`ended`). `conflict`: the `request_id` was used for another request, or the key is in use
         with another `limit`. `deadlock`: waiting would close a circle (`cycle`). `closed`, `in_doubt`, `already_done`: nobody holds it,
-        and it is not granted (`closed`).
+        and it is not granted (`closed`). `payload_mismatch`: the key of the attempt was used with another digest; do not retry.
       content: *problem
     Conflict:
-      description: "`conflict`: the same id with another TTL."
+      description: "`conflict`: the present state does not allow it, such as the same id with another TTL, or too low a format level."
       content: *problem
     NotHeld:
       description: "`not_held`: it has ended (`ended`), or was never this session's. `conflict`: it is not of the kind that can do this."
