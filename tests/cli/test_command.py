@@ -293,6 +293,7 @@ def test_demo_passes_its_options_on(monkeypatch: pytest.MonkeyPatch, tmp_path: P
         "messages": messages,
         "workers": 3,
         "without_fence": True,
+        "without_once": False,
         "seed": 7,
         "json_output": True,
         "ui": True,

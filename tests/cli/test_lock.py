@@ -27,6 +27,10 @@ ROOT = Path(__file__).parents[2]
 class FakeGrant:
     token = 17
     fence = 17
+    previous = None
+
+    def mark_failed(self) -> None:
+        """Accept the call; test_failed_holds.py checks its effect on real stores."""
 
     def remaining(self) -> float:
         return 8.0

@@ -321,7 +321,14 @@ def test_resolve_opens_what_that_hold_closed(client: FakeClient) -> None:
     """Exit code 1 if nothing was closed under that token."""
     words = ("resolve", "k", "--token", "7", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
-    assert client.asked == {"key": "k", "token": 7, "reason": "looked", "operator": "olga"}
+    assert client.asked == {
+        "key": "k",
+        "token": 7,
+        "reason": "looked",
+        "operator": "olga",
+        "result": None,
+        "retain": None,
+    }
     client.resolved = False
     failed = run(*words, "--json")
     assert (failed.exit_code, json.loads(failed.stdout)) == (1, {"resolved": False})

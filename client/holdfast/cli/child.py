@@ -30,6 +30,8 @@ FORWARDED: Final = (
     signal.SIGUSR2,
 )
 """What people and service managers send to the wrapper and mean for the command."""
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
+"""Signals that ask the command to stop. SIGHUP is not one, because services reload on it."""
 
 
 class SignalRelay:
@@ -42,6 +44,8 @@ class SignalRelay:
         self._interrupted = interrupted
         self._group: int | None = None
         self._signals = answered(FORWARDED)
+        self.stop_forwarded = False
+        """Whether the command was sent one of `STOP_SIGNALS`."""
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
@@ -66,6 +70,7 @@ class SignalRelay:
         if self._group is None:
             self._interrupted(number)
         else:
+            self.stop_forwarded |= number in STOP_SIGNALS
             signal_group(self._group, number)
 
 

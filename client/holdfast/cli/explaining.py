@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.common import connect, endpoints_option, json_option, print_json, run, tell
-from holdfast.cli.sentences import late_write_line, lock_lines, who
+from holdfast.cli.sentences import advise_on_doubt, late_write_line, lock_lines, who
 
 if TYPE_CHECKING:
     import holdfast
@@ -36,6 +36,10 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
     tell(f"  {figures(found)}")
     for late in found.late_writes:
         tell(f"  {late_write_line(late)}")
+    closed = found.lock.closed
+    if closed is not None and closed.by == "in_doubt":
+        for line in advise_on_doubt(closed):
+            tell(line)
 
 
 def figures(found: holdfast.Explanation) -> str:

@@ -22,6 +22,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import Seconds
 from holdfast.cli.child import SignalRelay, run_child
 from holdfast.cli.common import Command, connect, default_owner, endpoints_option, report, say
+from holdfast.cli.sentences import describe_end, resolve_command
 from holdfast.options import LockKeywords
 from holdfast.runtime.boot_clock import boot_seconds
 
@@ -130,7 +131,16 @@ def _grace_option(meaning: str) -> Callable[[Command], Command]:
     metavar="SEC",
     help="How long KEY stays closed if this holder dies; implies --on-unclean=delay.",
 )
-@click.option("--require-clean", is_flag=True, help="Fail if the last hold expired or was forced.")
+@click.option(
+    "--unclean-on-error",
+    is_flag=True,
+    help="Treat a failure of COMMAND like the holder's death: it triggers --on-unclean and the next holder's --require-clean.",
+)
+@click.option(
+    "--require-clean",
+    is_flag=True,
+    help="Fail if the last hold expired, was forced, or failed with --unclean-on-error.",
+)
 @endpoints_option
 @click.argument("key")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
@@ -146,6 +156,7 @@ def lock(
     holders: int | None,
     on_unclean: Literal["grant", "delay", "refuse"] | None,
     delay: float | None,
+    unclean_on_error: bool,
     require_clean: bool,
     endpoints: str,
     key: str,
@@ -162,6 +173,9 @@ def lock(
     HOLDFAST_FENCE (give it to the system that the lock protects, which must refuse a lower one; not set with --holders) and
     HOLDFAST_DEADLINE (when the lock ends if renewals fail: seconds on CLOCK_BOOTTIME, the first number of
     /proc/uptime). Signals are passed on to it; a signal before the lock is acquired ends the waiting.
+
+    The hold is recorded as failed unless COMMAND exits with 0 and was not asked to stop. HOLDFAST_PREVIOUS tells the next COMMAND
+    how the last hold ended: released, completed, failed, expired or forced; empty if unknown.
 
     \b
     Exit codes: that of COMMAND, or 128+n if signal n killed it; and:
@@ -188,6 +202,8 @@ def lock(
         options |= {"on_unclean": "delay", "delay": delay}
     elif on_unclean is not None:
         options["on_unclean"] = on_unclean
+    if unclean_on_error:
+        options["unclean_on_error"] = True
     if require_clean:
         options["require_clean"] = True
     arguments = command_after_dashes(command)
@@ -300,6 +316,9 @@ async def _run_with_lock(request: _Request, relay: SignalRelay, ended: list[int]
             status = await run_child(
                 request.command, environment, relay, grace=request.grace, stopping=stopping
             )
+            # A command that is asked to stop may clean up and exit with 0 without having finished its work.
+            if status != 0 or relay.stop_forwarded:
+                grant.mark_failed()
             ended.append(exit_codes.of_child(status))
             return ended[-1]
     except OSError as error:
@@ -357,6 +376,7 @@ def _environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
         "HOLDFAST_LOCK": key,
         "HOLDFAST_TOKEN": str(grant.token),
         "HOLDFAST_DEADLINE": f"{deadline:.3f}",
+        "HOLDFAST_PREVIOUS": "" if grant.previous is None else describe_end(grant.previous),
     }
 
 
@@ -364,9 +384,8 @@ def _conflict(key: str, error: holdfast.NotAcquired) -> str:
     if isinstance(error, holdfast.AlreadyDone):
         return f"{error}: {error.result}"
     if isinstance(error, holdfast.InDoubt):
-        token = "" if error.closed is None else f" --token {error.closed.token}"
-        typed = f"holdfast resolve {shlex.quote(key)}{token} --reason ... --operator ..."
-        return f"{error}. Look what it has done, then: {typed}"
+        typed = resolve_command(key, None if error.closed is None else error.closed.token)
+        return f"{error}. To run the work again: {typed} (if it was done, add --result TEXT)"
     if isinstance(error, holdfast.KeyClosed):
         return str(error)
     if not error.holders:

@@ -24,7 +24,7 @@ from holdfast.cli.common import (
     say,
     tell,
 )
-from holdfast.cli.sentences import lock_lines
+from holdfast.cli.sentences import describe_end, lock_lines
 from holdfast.reading.escaping import escaped
 
 if TYPE_CHECKING:
@@ -211,7 +211,11 @@ def closed(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """List the keys that begin with PREFIX and are closed: done, in doubt, or delayed after an unclean end."""
+    """List the keys that begin with PREFIX and are closed: done, in doubt, or delayed after an unclean end.
+
+    A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
+    marks it done.
+    """
     page = run(_closures(endpoints, prefix, by, limit, after))
     if as_json:
         print_json(page.raw)
@@ -222,7 +226,9 @@ def closed(
     for each in page.closed:
         left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
         result = Text("-" if each.result is None else escaped(each.result))
-        table.add_row(Text(escaped(each.key)), each.by, str(each.token), each.ended, left, result)
+        table.add_row(
+            Text(escaped(each.key)), each.by, str(each.token), describe_end(each), left, result
+        )
     console().print(table)
     if page.next is not None:
         say(f"there are more: --after {shlex.quote(page.next)}")

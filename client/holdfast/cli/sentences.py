@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -50,21 +51,42 @@ def lock_lines(lock: holdfast.LockInfo) -> Iterator[str]:
         yield f"  before: {previous_line(lock.previous)}"
 
 
+def describe_end(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
+    """Return how a hold ended, in one word. The API reports a failed hold as released."""
+    return "failed" if hold.failed else hold.ended or ""
+
+
+def resolve_command(key: str, token: int | None) -> str:
+    """Return the command line that reopens a key, quoted for a shell."""
+    return (
+        f"holdfast resolve {shlex.quote(key)} --token {token or '...'} --reason ... --operator ..."
+    )
+
+
+def advise_on_doubt(closed: holdfast.Closure) -> Iterator[str]:
+    """Yield the ways to settle a key that is in doubt."""
+    command = resolve_command(closed.key, closed.token)
+    yield "If the key belongs to a `once` function with `recover`, the next call settles it: redeliver the message."
+    yield "Otherwise, check whether the work was done, and resolve the key:"
+    yield f"  done, store its result:  {command} --result TEXT  (JSON for `once`)"
+    yield f"  not done, run it again:  {command}"
+
+
 def closed_line(closed: holdfast.Closure) -> str:
     """Why a key is closed."""
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
     if closed.by == "done":
         return f"done (token {closed.token}), remembered{left}: {closed.result}"
     if closed.by == "in_doubt":
-        return f"in doubt: its last hold (token {closed.token}) {closed.ended}; it is not granted until it is resolved"
-    return f"closed{left}: its last hold (token {closed.token}) {closed.ended}"
+        return f"in doubt: its last hold (token {closed.token}) {describe_end(closed)}; closed until it is recovered or resolved"
+    return f"closed{left}: its last hold (token {closed.token}) {describe_end(closed)}"
 
 
 def previous_line(previous: holdfast.Previous) -> str:
     """How the last hold ended."""
     floor = "" if previous.floor is None else f", floor {previous.floor}"
     resolved = ", resolved" if previous.resolved else ""
-    return f"token {previous.token}, {previous.ended}{floor}{resolved}"
+    return f"token {previous.token}, {describe_end(previous)}{floor}{resolved}"
 
 
 def record_line(record: holdfast.Record) -> str:
@@ -77,8 +99,10 @@ def record_line(record: holdfast.Record) -> str:
         kind = how(record.mode or "exclusive", record.limit).strip()
         words += [kind] if kind else []
         words.append(f"after {record.waited or 0.0:.3f} s")
-    if record.ended is not None:
-        words.append(record.ended)
+    if record.kind == "resolved":
+        words.append("marked done" if record.marked_done else "reopened")
+    elif record.ended is not None:
+        words.append(describe_end(record))
     if record.held is not None:
         words.append(f"after {record.held:.3f} s")
     if record.operator is not None:
