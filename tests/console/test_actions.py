@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import pytest
 from playwright.async_api import expect
+
+import holdfast
+from console.scene import HOSTILE
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page
@@ -88,10 +92,57 @@ async def test_a_key_in_doubt_is_found_and_resolved(cluster, scene, page):
     )
     await page.get_by_role("link", name="closed/in-doubt").click()
     await expect(page.locator(".verdict")).to_contain_text("In doubt")
-    await act(page, "Resolve", "Resolve")
+    await act(page, "Resolve as not done", "Resolve and reopen")
     await expect(page.get_by_role("dialog")).to_contain_text("The key is open.")
     await page.get_by_role("dialog").get_by_role("button", name="Close").click()
     await expect(page.locator(".verdict")).to_contain_text("Free.")
+
+
+async def store_result(page: Page, button: str, result: str, outcome: str) -> None:
+    """Mark the key done for two days, and expect `outcome` in the dialog."""
+    await page.get_by_role("button", name=button).click()
+    dialog = page.get_by_role("dialog")
+    await expect(dialog.get_by_label("Result", exact=True)).to_be_focused()
+    await dialog.get_by_label("Result", exact=True).fill(result)
+    await dialog.get_by_label("Days to keep it").fill("2")
+    await dialog.get_by_label("Reason").fill("charged")
+    await dialog.get_by_label("Your name").fill("ada")
+    await dialog.get_by_role("button", name="Store the result").click()
+    await expect(dialog).to_contain_text(outcome)
+    await dialog.get_by_role("button", name="Close").click()
+
+
+async def test_a_failed_attempt_is_marked_done_and_its_result_corrected(cluster, page):
+    """The worker gets the operator's result, and markup in it stays text."""
+    async with holdfast.connect(cluster.url("n1")) as hf:
+
+        @hf.once("attempt")
+        async def collect() -> dict[str, str]:
+            raise TimeoutError
+
+        with pytest.raises(TimeoutError):
+            await collect()
+        await page.goto(f"{cluster.url('n1')}/ui/#/lock/attempt")
+        await expect(page.locator(".verdict")).to_contain_text("failed. If the key belongs to")
+        await store_result(page, "Resolve as done", HOSTILE, "The result is not JSON")
+        await expect(page.locator(".theirs")).to_have_text(HOSTILE)
+        await expect(page.locator("img")).to_have_count(0)
+        await expect(page.locator(".rows").last).to_contain_text("failed")
+        receipt = {"charge": HOSTILE}
+        await store_result(page, "Correct the result", json.dumps(receipt), "The key is done")
+        await expect(page.get_by_text("marked done by ada")).to_have_count(2)
+        assert await collect() == receipt
+        assert holdfast.DAY < (await hf.read_lock("attempt")).closed.remaining <= 2 * holdfast.DAY
+
+
+async def test_a_free_key_whose_hold_failed_is_marked_done(cluster, page):
+    """Such a key has no closure, so the token is that of its last hold."""
+    async with holdfast.connect(cluster.url("n1")) as hf, hf.lock("failing") as grant:
+        grant.mark_failed()
+    await page.goto(f"{cluster.url('n1')}/ui/#/lock/failing")
+    await expect(page.locator(".verdict")).to_contain_text(f"(token {grant.token}) failed")
+    await store_result(page, "Resolve as done", "null", "The key is done")
+    await expect(page.locator(".verdict")).to_contain_text("Done.")
 
 
 async def test_all_holds_of_a_session_are_ended(cluster, scene, page):

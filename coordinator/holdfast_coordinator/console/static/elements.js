@@ -40,6 +40,7 @@ export const table = element("table");
 export const tbody = element("tbody");
 export const td = element("td");
 export const text = element("text");
+export const textarea = element("textarea");
 export const th = element("th");
 export const thead = element("thead");
 export const title = element("title");

@@ -38,15 +38,22 @@ async function readOn(key, after) {
 // milliseconds, `late` its late write that was refused.
 export function holdsOf({ records, late }) {
   const holds = new Map();
+  let markedDone; // An operator's result has a token without a hold. What happens to it is shown with the hold that it settled.
   for (const record of records) {
     const { token, wall_ms: at } = record;
-    const hold = holds.get(token) ?? { token, began: null, end: null, ended: null, held: null, waited: null, resolved: null };
+    if (record.kind === "resolved") {
+      const [settled, isDone] = [holds.get(token) ?? markedDone, record.context === "done"];
+      settled?.resolutions.push({ operator: record.operator, reason: record.reason, isDone });
+      markedDone = isDone ? settled : undefined;
+      continue;
+    }
+    const hold = holds.get(token) ?? { token, began: null, end: null, ended: null, held: null, waited: null, resolutions: [] };
     if (record.kind === "granted") Object.assign(hold, { began: at, waited: record.waited_ms ?? 0 });
     if (record.kind === "ended") {
-      Object.assign(hold, { end: at, ended: record.ended, held: record.held_ms ?? 0, operator: record.operator, reason: record.reason });
+      const ended = record.ended === "released" && record.reason === "failed" ? "failed" : record.ended;
+      Object.assign(hold, { end: at, ended, held: record.held_ms ?? 0, operator: record.operator, reason: record.reason });
       hold.began ??= at - hold.held;
     }
-    if (record.kind === "resolved") hold.resolved = { at, operator: record.operator, reason: record.reason };
     hold.owner ??= record.owner;
     hold.context ??= record.context;
     holds.set(token, hold);
@@ -54,3 +61,6 @@ export function holdsOf({ records, late }) {
   for (const write of late) if (holds.has(write.fence)) holds.get(write.fence).late = write;
   return [...holds.values()].filter((hold) => hold.began !== null).sort((one, other) => other.token - one.token);
 }
+
+// How the hold that closed a key ended. A release closes a key only if the hold failed.
+export const endOfClosure = ({ ended }) => (ended === "released" ? "failed" : ended);

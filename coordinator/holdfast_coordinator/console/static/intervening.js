@@ -1,7 +1,7 @@
 // The dialog in which an action is explained, given a reason and a name, done, and its outcome told.
 import { Component, createRef, h } from "./preact.mjs";
 import { Refused, Silent } from "./api.js";
-import { button, dialog, div, form, h2, input, label, li, p, ul } from "./elements.js";
+import { button, dialog, div, form, h2, input, label, li, p, small, textarea, ul } from "./elements.js";
 
 const REASON_CHARS_MAX = 200;
 const OPERATOR_CHARS_MAX = 100;
@@ -23,11 +23,11 @@ class Intervening extends Component {
 
   async run(event) {
     event.preventDefault();
-    const { reason, operator: name } = event.target.elements;
-    operator = name.value.trim();
+    const { reason, operator: name, ...values } = Object.fromEntries(new FormData(event.target));
+    operator = name.trim();
     this.setState({ isRunning: true, problem: null });
     try {
-      const told = await this.props.action.run(reason.value.trim(), operator, (progress) => this.setState({ progress }));
+      const told = await this.props.action.run(reason.trim(), operator, (progress) => this.setState({ progress }), values);
       this.setState({ told, isRunning: false });
     } catch (problem) {
       this.setState({ problem, isRunning: false });
@@ -44,15 +44,16 @@ class Intervening extends Component {
     );
   }
 
-  question({ will, cannot, verb }) {
+  question({ will, cannot, verb, fields = [], example = "its machine is gone" }) {
     const { isRunning, progress, problem } = this.state;
     return form(
       { onSubmit: (event) => this.run(event) },
       ul({ class: "will" }, will.map((sentence) => li({ key: sentence }, sentence))),
       ul({ class: "cannot" }, cannot.map((sentence) => li({ key: sentence }, sentence))),
-      field("reason", "Reason", { required: true, pattern: ".*\\S.*", maxlength: REASON_CHARS_MAX, autofocus: true, placeholder: "its machine is gone" }),
+      fields.map(({ name, words, ...more }, place) => field(name, words, { autofocus: place === 0, ...more })),
+      field("reason", "Reason", { required: true, pattern: ".*\\S.*", maxlength: REASON_CHARS_MAX, autofocus: fields.length === 0, placeholder: example }),
       field("operator", "Your name", { required: true, pattern: ".*\\S.*", maxlength: OPERATOR_CHARS_MAX, defaultValue: operator, autocomplete: "name" }),
-      p({ class: "faint" }, "Both stand in the history and in the audit log."),
+      p({ class: "faint" }, "The history and the audit log record the reason and your name."),
       p({ class: "problem", role: "alert" }, problem ? outcomeOf(problem) : progress),
       div(
         { class: "buttons" },
@@ -70,7 +71,13 @@ class Intervening extends Component {
     );
 }
 
-const field = (name, words, more) => div({ class: "field" }, label({ for: name }, words), input({ id: name, name, ...more }));
+const field = (name, words, { hint, ...more }) =>
+  div(
+    { class: "field", key: name },
+    label({ for: name }, words),
+    (more.rows ? textarea : input)({ id: name, name, "aria-describedby": hint && `${name}-hint`, ...more }),
+    hint ? small({ id: `${name}-hint`, class: "faint" }, hint) : null,
+  );
 
 function outcomeOf(problem) {
   const isUnknown = problem instanceof Silent || ["unknown_outcome", "internal"].includes(problem.code);

@@ -178,7 +178,7 @@ function doubtful() {
   const inDoubt = page.report?.locks.in_doubt ?? 0;
   if (inDoubt === 0 || route.screen !== "locks") return null;
   const found = strong(counted(inDoubt, "key is", "keys are"), " in doubt. ");
-  return notice("wait", p(found, `Nobody gets ${inDoubt === 1 ? "it" : "them"} until somebody has looked. `, a({ href: hashOf("closed") }, "Show")));
+  return notice("wait", p(found, `${inDoubt === 1 ? "Its" : "Their"} work may or may not have been done. `, a({ href: hashOf("closed") }, "Show")));
 }
 
 const old = () =>

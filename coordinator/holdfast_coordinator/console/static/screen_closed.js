@@ -1,13 +1,15 @@
 // Keys that nobody holds and that are not granted: in doubt, closed for a while, or done.
 import { look } from "./api.js";
-import { resolve } from "./actions.js";
+import { resolutions } from "./actions.js";
 import { button, div, h1, p, section, span, table, tbody, td, th, thead, tr } from "./elements.js";
+import { endOfClosure } from "./holds.js";
 import { empty, lockLink, part } from "./parts.js";
+import { ENDINGS } from "./timeline.js";
 import { count, duration } from "./words.js";
 
 const SHOWN = 50;
 const KINDS = {
-  in_doubt: ["In doubt", "Nobody gets these until somebody has found out what their last holder did, and has resolved them."],
+  in_doubt: ["In doubt", "Their work may or may not have been done. A once() function with recover settles its key on the next call. For the others, find out what happened and resolve them."],
   delay: ["Delayed", "These open by themselves."],
   done: ["Done", "Requests for these get the result of the work instead of the lock."],
 };
@@ -44,9 +46,9 @@ const listing = (closed, age, page) =>
         tr(
           { key: each.key },
           td({ class: "main" }, lockLink(each.key)),
-          td({ "data-label": "Its last hold" }, `${each.ended === "forced" ? "ended by force" : each.ended} (token ${each.token})`),
+          td({ "data-label": "Its last hold" }, `${ENDINGS[endOfClosure(each)]} (token ${each.token})`),
           td({ "data-label": "Opens", class: "figure" }, each.remaining_ms === null ? "not by itself" : `in ${duration(each.remaining_ms - age)}`),
-          td({ class: "does" }, button({ type: "button", onClick: () => page.open(resolve(each)) }, "Resolve…")),
+          td({ class: "does" }, div({ class: "buttons" }, resolutions(each).map((action) => button({ type: "button", onClick: () => page.open(action) }, action.label)))),
         ),
       ),
     ),

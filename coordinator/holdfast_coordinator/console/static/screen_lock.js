@@ -1,6 +1,6 @@
 // One lock: who holds it, whether that one lives, who waits, what is safe to do, and what happened before.
 import { ask, look } from "./api.js";
-import { forceRelease, resolve } from "./actions.js";
+import { forceRelease, markDone, resolutions } from "./actions.js";
 import { a, button, code, dd, div, dl, dt, h1, li, ol, p, span, strong, table, tbody, td, th, thead, tr } from "./elements.js";
 import { historyOf, holdsOf } from "./holds.js";
 import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, part, sessionLink, task, theirs } from "./parts.js";
@@ -11,7 +11,7 @@ import { count, counted, duration, moment, who } from "./words.js";
 
 const HOLDS_LISTED = 15;
 const HOLDS_ON_A_LINE_MIN = 3;
-const TONES = { released: "quiet", completed: "good", expired: "wait", forced: "bad" };
+const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad" };
 
 export const name = (route) => route.name;
 export const everyMs = 2000;
@@ -58,8 +58,11 @@ function refused(late, holds) {
 function judged(verdict, { lock, chain }, holds, age, page) {
   const { tone, headline, advice, cause } = verdict;
   const action = lock.holders.length > 1 ? null : verdict.action; // each holder has a button of its own
-  const actions = { force: () => page.open(forceRelease(lock, lock.holders[0])), resolve: () => page.open(resolve(lock.closed)) };
-  const words = { force: "End this hold by force…", resolve: "Resolve…" };
+  const actions = {
+    force: () => [forceRelease(lock, lock.holders[0])],
+    resolve: () => resolutions(lock.closed),
+    markDone: () => [markDone({ key: lock.key, token: lock.previous.token })],
+  };
   return div(
     { class: `verdict ${tone}` },
     p({ class: "headline" }, headline),
@@ -70,7 +73,7 @@ function judged(verdict, { lock, chain }, holds, age, page) {
     div(
       { class: "buttons" },
       cause ? a({ class: "button strong", href: hashOf("lock", cause) }, "Go to ", key(cause)) : null,
-      action ? button({ type: "button", class: tone === "good" ? "" : "danger", onClick: actions[action] }, words[action]) : null,
+      action ? actions[action]().map((each) => button({ type: "button", class: tone === "good" ? "" : "danger", onClick: () => page.open(each) }, each.label)) : null,
     ),
   );
 }
@@ -178,7 +181,7 @@ const hold = (each, isOld) =>
     td({ "data-label": "Who", class: "main" }, each.owner ? span({ class: "person", dir: "auto" }, each.owner) : "", " ", task(each.context)),
     td({ "data-label": "Waited", class: "figure" }, each.waited ? duration(each.waited) : ""),
     td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : isOld ? "" : duration(Date.now() - each.began)),
-    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : isOld ? badge("quiet", "held then") : badge("good", "still held"), said(each), each.resolved ? [" resolved", said(each.resolved)] : null, each.late ? span({ class: "late" }, `late write refused ${moment(each.late.wall_ms)}`) : null),
+    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : isOld ? badge("quiet", "held then") : badge("good", "still held"), said(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", said(resolution))), each.late ? span({ class: "late" }, `late write refused ${moment(each.late.wall_ms)}`) : null),
     td({ "data-label": "Token", class: "figure" }, each.token),
   );
 

@@ -6,7 +6,7 @@ const WIDTH = 1000;
 const HEIGHT = 16;
 const NARROWEST = 3; // of a bar, so that a short hold is seen
 
-export const ENDINGS = { released: "released", completed: "completed", expired: "expired", forced: "ended by force" };
+export const ENDINGS = { released: "released", completed: "completed", failed: "failed", expired: "expired", forced: "ended by force" };
 
 // `now`: Unix milliseconds, to which a hold that lasts is drawn.
 export function timeline(holds, now) {

@@ -1,5 +1,7 @@
 // How a lock stands, in words for somebody who has never seen it: what is the matter, and what is safe to do.
+import { endOfClosure } from "./holds.js";
 import { leaseOf } from "./leases.js";
+import { ENDINGS } from "./timeline.js";
 import { counted, duration, list, who } from "./words.js";
 
 const MUCH_LONGER = 10; // times the usual hold
@@ -11,7 +13,7 @@ const LONG_MS = 5000;
 export function verdictOf(lock, chain, usualMs, passed) {
   if (lock.closed) return ofClosed(lock.closed, lock, passed);
   const [holder] = lock.holders;
-  if (!holder) return ofFree(lock);
+  if (!holder) return lock.queue_length === 0 && isUnfinished(lock.previous) ? ofUnfinished(lock.previous) : ofFree(lock);
   if (chain.cycle) return ofCycle(chain);
   const { holder: lease, waits_for: wanted } = chain.links[0] ?? { holder: null, waits_for: [] };
   if (lease && ["late", "ended"].includes(leaseOf(lease).state)) return ofSilent(holder, lease, lock, passed);
@@ -33,10 +35,10 @@ function ofClosed(closed, lock, passed) {
   if (closed.by === "in_doubt")
     return {
       tone: "bad",
-      headline: "In doubt: nobody gets this lock until somebody has looked.",
+      headline: "In doubt: its work may or may not have been done.",
       advice: [
-        `Its last hold (token ${closed.token}) ${closed.ended === "forced" ? "was ended by force" : "expired"}, and nobody knows how much of its work is done.`,
-        `Find out in the system that it wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve it: the next request does the work.`,
+        `Its last hold (token ${closed.token}) ${ENDINGS[endOfClosure(closed)]}. If the key belongs to a once() function with recover, the next call settles it: redeliver the message.`,
+        `Otherwise, check the system that the holder wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve the key as done (requests get your result) or as not done (the work runs again).`,
       ],
       action: "resolve",
     };
@@ -44,16 +46,25 @@ function ofClosed(closed, lock, passed) {
     return {
       tone: "wait",
       headline: `Closed for another ${left}, then it opens by itself.`,
-      advice: [`Its last hold ${closed.ended === "forced" ? "was ended by force" : "expired"}. The delay gives late writes of its holder time to end.`],
+      advice: [`Its last hold ${ENDINGS[endOfClosure(closed)]}. The delay gives late writes of its holder time to end.`],
       action: "resolve",
     };
   return {
     tone: "good",
     headline: "Done. Requests get the result instead of the lock.",
-    advice: [`The result is remembered for another ${left}. Only if the work has to be done again, resolve it.`],
+    advice: [`The result is remembered for another ${left}. Resolve it as not done only if the work has to run again.`],
     action: "resolve",
   };
 }
+
+const isUnfinished = (previous) => previous && !previous.resolved && (previous.failed || ["expired", "forced"].includes(previous.ended));
+
+const ofUnfinished = ({ token, ended, failed }) => ({
+  tone: "good",
+  headline: `Free. Its last hold (token ${token}) ${ENDINGS[failed ? "failed" : ended]}.`,
+  advice: ["The next holder is told so. If the key stands for one job that did finish, resolve it as done. Never do that to a key that is used repeatedly, such as a customer's."],
+  action: "markDone",
+});
 
 const ofFree = ({ queue_length: waiting }) =>
   waiting === 0
