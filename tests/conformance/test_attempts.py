@@ -145,6 +145,10 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
         if call == "acquire" and answer.status == 200:
             tokens.append(answer.body["token"])
             grants.append((number, tokens[-1]))
+        elif call == "resolve" and body["result"]:
+            closed = (await raw.call("/locks/read", key=some[0])).body["closed"]
+            tokens += [closed["token"]] if closed else []
+            log.append(answer.body["resolved"])
         log.append((number, call, answer.status, comparable(answer.body, tokens)))
     return log
 

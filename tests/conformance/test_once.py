@@ -281,6 +281,8 @@ async def test_a_failure_is_in_doubt_until_it_is_resolved(site: Site, style: str
         assert (doubt.key, doubt.failed, doubt.remaining) == (key, True, None)
         assert not await site.hf.resolve(key, token=doubt.token + 1, result=result, **OPERATOR)
         assert await site.hf.resolve(key, token=doubt.token, result=result, **OPERATOR)
+    assert await site.hf.resolve(key, token=doubt.token, result=result, **OPERATOR), "a repeat"
+    assert not await site.hf.resolve(key, token=doubt.token, **OPERATOR), "an outdated view"
     assert await collect(key, 5) == Receipt(9, 5)
     with pytest.raises(holdfast.PayloadMismatch):
         await collect(key, 6)

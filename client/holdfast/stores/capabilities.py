@@ -359,8 +359,8 @@ If the disk fills while the body runs, the key is left in doubt. |
 On PostgreSQL it gets the schema and the grants of `holdfast_locks`. |
 | a role without DDL rights | Plain locks work. `once` raises `Unsuitable` until a role that may create tables \
 has connected, for example with `holdfast ls`. No restart is needed. |
-| clients without access to the records | Earlier releases, and roles without rights to the table, share the locks and cannot damage a record. \
-They are granted keys that are done or in doubt. |
+| clients without access to the records | Earlier releases, and roles without rights to the table, share the locks and \
+cannot damage a record. They are granted keys that are done or in doubt. |
 """
 
 

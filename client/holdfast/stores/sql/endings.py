@@ -18,7 +18,7 @@ from holdfast.stores.sql import key_rows, looking, outcomes, records
 from holdfast.stores.sql.migration import has_records, require_records
 from holdfast.stores.sql.notify import wake, wake_all
 from holdfast.stores.sql.session_calls import check_alive, session_of
-from holdfast.stores.sql.statements import END_ONE, LOCK_HOLD
+from holdfast.stores.sql.statements import END_ONE, LOCK_HOLD, NEXT
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -111,10 +111,15 @@ def complete(
 
 
 def resolve(connection: Connection, key: str, token: int, done: Done | None) -> bool:
-    """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve."""
+    """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve.
+
+    The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
+    """
     require_records(connection)
     holders, free = key_rows.read_holds(connection, key_rows.lock(connection, [key]))
     record = records.read(connection, [key]).get(key)
+    if record is not None and done is not None and record.result == done.result.encode():
+        return bool(record.token >= token)  # a repeat
     last = free.get(key)
     if last is not None and not (last.token == token and key_rows.is_unfinished(last)):
         last = None
@@ -129,12 +134,11 @@ def resolve(connection: Connection, key: str, token: int, done: Done | None) -> 
         key_rows.set_last_holds(connection, {key: replace(last, resolved=True)})
     if done is None:
         records.remove(connection, key)
-    elif record is None or record.result != done.result.encode():
+    else:
         records.write(
             connection,
             [key],
-            token=token,
-            session=None if record is None else record.session,
+            token=connection.execute(NEXT[connection.dialect.name, "token"]).scalar_one(),
             digest=None if record is None else record.digest,
             result=done.result.encode(),
             expires_ms=looking.clock(connection) + done.retain_ms,

@@ -88,9 +88,8 @@ def list_closures(
     if by == "delay":
         return []
     # Keys with a common prefix are adjacent, so a range scan reads one page and not the rest of the table.
-    page = _CURRENT.where(~_IS_HELD, records.c.key >= prefix).order_by(records.c.key).limit(limit)
-    if after is not None:
-        page = page.where(records.c.key > after)
+    start = records.c.key >= prefix if after is None or after < prefix else records.c.key > after
+    page = _CURRENT.where(~_IS_HELD, start).order_by(records.c.key).limit(limit)
     if by is not None:
         page = page.where(_IS_ATTEMPT if by == "in_doubt" else ~_IS_ATTEMPT)
     return [closure_of(each) for each in connection.execute(page) if each.key.startswith(prefix)]
