@@ -15,7 +15,10 @@ from redis import Redis
 import holdfast
 from holdfast.contrib import celery as contrib
 
-contrib.RETRY_SECONDS_MAX = 1
+# A delay of 3 s is dead-lettered from the queue for 2 s into the queue for 1 s. RabbitMQ sees a cycle only if an earlier delay has
+# left the latter in `x-death`, so the delays are fixed.
+DELAYS = {0: 1, 1: 0, 2: 3}
+contrib.get_exponential_backoff_interval = lambda retries, **_: DELAYS.get(retries, 1)
 reports = Redis.from_url(os.environ["REPORTS_URL"])
 settings = json.loads(os.environ["APP_SETTINGS"])
 exchange_type = "topic" if settings["broker_url"].startswith("amqp") else "direct"

@@ -102,7 +102,7 @@ def test_requeued_tasks_are_not_lost(worker: Worker) -> None:
             worker.send("locked", each, queue=queue)
             for each, queue in zip(payments, queues, strict=True)
         ]
-        retries = [worker.wait_for(f"retries/{task}") for task in tasks * 4]
+        retries = [worker.wait_for(f"retries/{task}") for task in tasks * 3]
     assert ("delayed" in retries) == (worker.connection.transport_cls == "amqp")
     assert worker.results(tasks) == queues
     assert worker.results([worker.send("locked", each) for each in payments]) == queues

@@ -362,8 +362,8 @@ class OnceTask(_GuardedTask):
     """The arguments that must be equal in duplicates; None: all."""
 
     # Redelivery is safe, and it starts the recovery after a worker was killed.
-    acks_late = True
-    reject_on_worker_lost = True
+    acks_late: bool = True
+    reject_on_worker_lost: bool | None = True
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
