@@ -12,14 +12,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast import wire
-from holdfast.connection.http import Request
 from holdfast.connection.requester import refusal
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
 from holdfast.keys import keys_of, named
+from holdfast.sessions import session_requests
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,7 +34,12 @@ async def checkpoint(grant: Grant, value: str) -> None:
     """See `AsyncGrant.checkpoint`."""
     check_text("a checkpoint", value)
     grant._notes += 1
-    await _call(grant, "checkpoint", {"value": value, "number": grant._notes})
+    session = _session_holding(grant)
+    answer = await session.ask(
+        session_requests.checkpoint(session.id, grant.token, value, grant._notes)
+    )
+    if answer.status >= 400:
+        await _raise_refusal(session, grant, answer)
 
 
 async def complete(
@@ -54,11 +59,9 @@ async def store_result(
     grant: Grant, result: str, retain_ms: int, keys: list[str] | None = None
 ) -> None:
     """Complete the hold with a checked result."""
-    body: dict[str, Any] = {"result": result, "retain_ms": retain_ms}
-    if keys is not None:
-        body["keys"] = keys
-    await _call(grant, "complete", body)
-    session: Session = grant._session
+    session = _session_holding(grant)
+    if (refused := await session.complete(grant, result, retain_ms, keys)) is not None:
+        await _raise_refusal(session, grant, refused)
     session.ended_by_holder(grant)
 
 
@@ -77,15 +80,15 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
     return keys if len(keys) < len(grant.keys) else None
 
 
-async def _call(grant: Grant, what: str, more: dict[str, Any]) -> None:
+def _session_holding(grant: Grant) -> Session:
     grant._raise_if_lost()
     if grant._state != "held":
         raise RuntimeError("the hold is over: it was released or completed")
     session: Session = grant._session
-    body = {"session": session.id, "token": grant.token, **more}
-    answer = await session.ask(Request("POST", f"{wire.API_PREFIX}/locks/{what}", body))
-    if answer.status < 400:
-        return
+    return session
+
+
+async def _raise_refusal(session: Session, grant: Grant, answer: Answer) -> NoReturn:
     _lose_if_over(session, grant, answer)
     await asyncio.sleep(
         0

@@ -14,6 +14,7 @@ import contextvars
 import functools
 import inspect
 import logging
+import operator
 import re
 import string
 from contextlib import AsyncExitStack, ExitStack
@@ -212,10 +213,8 @@ class Keys:
             raise ValueError(f"{template!r}: {name!r} of {self._name} is a collection of arguments")
 
     def _render(self, path: str, arguments: dict[str, Any]) -> str:
-        name, *attributes = path.split(".")
-        value = arguments[name]
-        for attribute in attributes:
-            value = getattr(value, attribute)
+        name, _, attributes = path.partition(".")
+        value = operator.attrgetter(attributes)(arguments[name]) if attributes else arguments[name]
         kind: Any = type(value)
         if value is None:
             raise ValueError(f"{path} is None: every such call would share one lock")

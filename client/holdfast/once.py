@@ -146,6 +146,7 @@ class OnceFunction:
                             raise
                 finally:
                     running_grant.reset(before)
+                grant._raise_if_lost()  # a forked child has no event loop that could raise it
                 text = self._encode(codec, grant, result)
                 grant._runner.run(store_result(grant, text, self._retain_ms))
                 return result
@@ -241,7 +242,6 @@ class OnceFunction:
         return found
 
     def _encode(self, codec: ResultCodec, grant: Grant, result: object) -> str:
-        grant._raise_if_lost()
         try:
             return codec.encode(result)
         except CONVERSION_ERRORS as error:

@@ -135,15 +135,15 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
         terms = Terms(attempt=Attempt(keys[0], attempt.digest, bool(attempt.recover)))
     _check_request_id(body)
     return Acquire(
-        keys=keys,
-        session=session,
-        ttl_ms=body.ttl_ms,
-        wait_ms=body.wait_ms,
-        request_id=body.request_id,
-        settled=body.settled,
-        owner=None if body.owner is None else fields.owner(body.owner),
-        context=fields.text("context", body.context, wire.CONTEXT_BYTES_MAX),
-        terms=terms,
+        keys,
+        session,
+        body.ttl_ms,
+        body.wait_ms,
+        body.request_id,
+        body.settled,
+        None if body.owner is None else fields.owner(body.owner),
+        fields.text("context", body.context, wire.CONTEXT_BYTES_MAX),
+        terms,
     )
 
 

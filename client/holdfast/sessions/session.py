@@ -35,7 +35,7 @@ from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.grant import LEASE_RAN_OUT, loss_of
 from holdfast.keys import named
 from holdfast.options import DEFAULTS, AttemptOptions
-from holdfast.protocol.stream_wire import ACQUIRE, RELEASE
+from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
 from holdfast.results.granted import Granted, granted_by_body
 from holdfast.runtime.background import Chores
 from holdfast.sessions import session_requests
@@ -210,6 +210,9 @@ class Session:
                 sent.forget()
             self._unacknowledged.withdraw(request_id)
             raise
+        finally:
+            if sent is not None:
+                self._waits.discard(sent)
         if isinstance(first, Granted):
             ids.settle(request_id)
             return first
@@ -344,11 +347,32 @@ class Session:
             self.end_if_idle()
         return is_released
 
-    async def ask(self, request: Request) -> Answer:
+    async def complete(
+        self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None
+    ) -> Answer | None:
+        """Complete a hold. Return the refusal, or None on success. Raise `Unreachable` or `UnknownOutcome` without a response."""
+        self._requester.settle()
+        entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
+        first, sent = None, None if keys else self._requester.send(entry, self._attempt_seconds)
+        if sent is not None:
+            try:
+                response = await sent.future
+            except BaseException:
+                sent.forget()
+                raise
+            if isinstance(response, list) and response[0] == COMPLETE:
+                return None
+            first = sent.outcome(response, {})
+        answer = await self.ask(
+            session_requests.complete(self.id, grant.token, result, retain_ms, keys), first
+        )
+        return None if answer.status < 400 else answer
+
+    async def ask(self, request: Request, first: Answer | Unanswered | None = None) -> Answer:
         """A call about a hold of this session that may be repeated. Raises `Unreachable`, `UnknownOutcome`."""
         self._requester.settle()
         give_up_at = self._clock.now() + self._patience
-        answer = (await self._requester.ask(request, give_up_at=give_up_at)).answer
+        answer = (await self._requester.ask(request, give_up_at=give_up_at, first=first)).answer
         self.end_if_gone(answer)
         return answer
 
@@ -392,7 +416,6 @@ class Session:
         sent = self._requester.send(entry, seconds_of_wait(left + self._patience))
         if sent is not None:
             self._waits.add(sent)
-            sent.future.add_done_callback(lambda _: self._waits.discard(sent))
         return sent
 
     def _ask_acquire(

@@ -100,6 +100,20 @@ async def ask_with_fallback(
     return (await requester.ask(plain, give_up_at=give_up_at, ended=ended)).answer
 
 
+def complete(
+    session: str, token: int, result: str, retain_ms: int, keys: list[str] | None
+) -> Request:
+    """Build the request that completes `keys`, or all keys, of a hold."""
+    body = {"session": session, "token": token, "result": result, "retain_ms": retain_ms}
+    return Request("POST", f"{_LOCKS}/complete", body if keys is None else {**body, "keys": keys})
+
+
+def checkpoint(session: str, token: int, value: str, number: int) -> Request:
+    """Build the request that stores a checkpoint."""
+    body = {"session": session, "token": token, "value": value, "number": number}
+    return Request("POST", f"{_LOCKS}/checkpoint", body)
+
+
 def cancel(session: str, request_id: int) -> Request:
     """Withdraw an acquire: its waiter, or the hold that it got."""
     return Request("POST", f"{_LOCKS}/cancel", {"session": session, "request_id": request_id})

@@ -1,4 +1,4 @@
-"""What most operations are, in few calls: the acquire of one key on plain terms, and its release.
+"""What most operations are, in few calls: the acquire of one key on plain terms or as a first attempt, and a plain release.
 
 Rule: the same state, outcomes and events as by `rules.py`. Whatever is unusual in any way goes there, before anything has changed.
 `tests/table/test_ordinary.py` tells the same to two machines, of which one knows only `rules.py`, and compares all they have.
@@ -12,8 +12,18 @@ from typing import Any
 
 from holdfast import wire
 
+from .attempts import check_room
 from .limits import INCARNATION_TOKENS_MAX, KEY_CHARS_SURELY_SHORT
-from .operations import PLAIN, Acquire, CloseSession, Operation, Origin, Release, RenewSession
+from .operations import (
+    PLAIN,
+    Acquire,
+    CloseSession,
+    Operation,
+    Origin,
+    Release,
+    RenewSession,
+    Terms,
+)
 from .outcomes import Closed, Granted, Queued, Released
 from .records import Fingerprint, Hold, Request, RequestBook, Session
 from .state import Out, State
@@ -69,7 +79,10 @@ def applying(
                 or (key := keys[0]) in checkpoints
                 or not 0 < len(key) <= KEY_CHARS_SURELY_SHORT
                 or not key.isprintable()
-                or operation.terms is not PLAIN
+                or (
+                    (terms := operation.terms) is not PLAIN
+                    and not _is_first_attempt(state, key, terms)
+                )
                 or (
                     context
                     and (len(context) > CONTEXT_CHARS_SURELY_SHORT or not context.isprintable())
@@ -116,7 +129,7 @@ def applying(
                         del by_id[each]
                     del ids[:count]
                 ids.append(request_id)
-                fingerprint: Fingerprint | None = (keys, None, None, context, PLAIN)
+                fingerprint: Fingerprint | None = (keys, None, None, context, terms)
                 if waits:
                     waiter, position = enqueue(state, session, operation, session.owner, origin)
                     out.append((origin, Queued(position)))
@@ -164,15 +177,17 @@ def applying(
             waiter = next(iter(queues[key].values()))
             dequeue(state, waiter)
             session, origin = sessions[waiter.session], waiter.attachment
-            keys, owner, context = waiter.keys, waiter.owner, waiter.context
+            keys, owner, context, terms = waiter.keys, waiter.owner, waiter.context, PLAIN
             request_id, waited_ms = waiter.request_id, now_ms - waiter.since_ms
             if request_id is not None and session.requests is not None:
                 by_id = session.requests.by_id
                 fingerprint = by_id[request_id].fingerprint
         token = state.last_token = state.last_token + 1
         totals.grants += 1
-        hold = Hold(token, session.id, keys, owner, PLAIN, context, now_ms)
+        hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
         holds[token] = session.holds[token] = standing[key] = hold
+        if terms is not PLAIN:
+            tally.attempts_held += 1
         if context is not None:
             tasks = session.tasks
             if tasks is None:
@@ -187,6 +202,21 @@ def applying(
         out.append((origin, granted))
         if request_id is not None:
             by_id[request_id] = Request(fingerprint, None, hold, None, previous, horizon)
+
+
+def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
+    """Return whether `terms` are those of a valid attempt that can be granted on a free key."""
+    attempt = terms.attempt
+    return (
+        attempt is not None
+        and terms == Terms(attempt=attempt)
+        and attempt.key == key
+        and 0 < len(attempt.digest) <= wire.DIGEST_BYTES_MAX // 4
+        and attempt.digest.isprintable()
+        and key not in state.standing
+        and key not in state.queues
+        and check_room(state, 1, wire.RESULT_BYTES_MAX) is None
+    )
 
 
 def _session_of_its_own(state: State, operation: Acquire) -> Session | None:

@@ -469,8 +469,8 @@ def link_closure(state: State, closure: Closure) -> None:
     state.closures[closure.key] = closure
     state.deadlines.add_closure(closure)
     state.tally.closed[closure.by] += 1
-    state.tally.done_bytes += _bytes_of(closure)
-    if closure.by == "done":
+    if closure.result is not None:
+        state.tally.done_bytes += len(closure.result.encode())
         state.done[closure.token] = (*state.done.get(closure.token, ()), closure)
     elif closure.digest is not None:
         state.tally.attempts_in_doubt += 1
@@ -481,8 +481,8 @@ def open_key(state: State, closure: Closure) -> None:
     del state.standing[closure.key]
     del state.closures[closure.key]
     state.tally.closed[closure.by] -= 1
-    state.tally.done_bytes -= _bytes_of(closure)
-    if closure.by == "done":
+    if closure.result is not None:
+        state.tally.done_bytes -= len(closure.result.encode())
         left = tuple([each for each in state.done[closure.token] if each is not closure])
         if left:
             state.done[closure.token] = left
@@ -490,7 +490,3 @@ def open_key(state: State, closure: Closure) -> None:
             del state.done[closure.token]
     elif closure.digest is not None:
         state.tally.attempts_in_doubt -= 1
-
-
-def _bytes_of(closure: Closure) -> int:
-    return 0 if closure.result is None else len(closure.result.encode())
