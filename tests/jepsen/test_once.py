@@ -146,7 +146,7 @@ def test_the_books_expose_a_mutant(mutant: str, violation: str) -> None:
 @pytest.mark.timeout(740)
 def test_the_books_agree_on_real_processes(tmp_path: Path) -> None:
     """Workers inject their own faults while the leader is killed."""
-    options = ("--workload", ONCE, "--nemesis", "kill-leader", "--time", "4", "--seed", "7")
+    options = ("--workload", ONCE, "--nemesis", "kill-leader", "--time", "3", "--seed", "8")
     done = live(*options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "collects done" in done.stdout

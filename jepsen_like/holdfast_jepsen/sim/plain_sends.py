@@ -1,4 +1,4 @@
-"""The usual acquire and release of the library: sent at once on an open stream, without a coroutine (`Requester.send`).
+"""The usual acquire, release and complete of the library: sent at once on an open stream, without a coroutine (`Requester.send`).
 
 Rule: what is sent takes the way of every other request, through the recorder. Here a call only gets the form in which the library
 gives and takes it.
@@ -39,7 +39,11 @@ ACQUIRE_FIELDS: Final = (
     "attempt",
 )
 """The fields after `context` are optional."""
-RELEASE_FIELDS: Final = ("session", "token")
+CALLS: Final = {
+    numbers.ACQUIRE: (recorder.ACQUIRE, ACQUIRE_FIELDS),
+    numbers.RELEASE: (recorder.RELEASE, ("session", "token")),
+    numbers.COMPLETE: (recorder.COMPLETE, ("session", "token", "result", "retain_ms")),
+}
 
 
 class ToldInFrame(Answer):
@@ -67,11 +71,8 @@ class Sender:
         """See `StreamConnection.send`."""
         now = self._clock.now()
         sent = Sent(self, next(self._numbers), now, now + seconds)
-        is_acquire = entry[0] == numbers.ACQUIRE
-        sent.is_wait = is_acquire and entry[5] != 0
-        path, fields = (
-            (recorder.ACQUIRE, ACQUIRE_FIELDS) if is_acquire else (recorder.RELEASE, RELEASE_FIELDS)
-        )
+        sent.is_wait = entry[0] == numbers.ACQUIRE and entry[5] != 0
+        path, fields = CALLS[entry[0]]
         named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
         body = {name: value for name, value in named if value is not None}
         if isinstance(body.get("key"), tuple):
