@@ -128,7 +128,7 @@ def test_the_handler_made_of_lock_and_complete_charges_twice(
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
-        ("failure-forgets-doubt", TWICE),
+        ("failure-drops-doubt", TWICE),
         ("recover-skipped", TWICE),
         ("digest-ignored", "another amount was not refused"),
         ("key-per-attempt", "different idempotency keys"),

@@ -79,6 +79,16 @@ LIMIT = (429, {"code": "limit_reached", "detail": ""})
 NOT_HELD = (409, {"code": "not_held", "detail": ""})
 
 
+@pytest.mark.parametrize(("later", "reports"), [(HELD, 1), (NOT_SENT, 0), (SILENCE, 0)])
+async def test_only_answered_retries_count_as_needless(later: Any, reports: int) -> None:
+    """A stalled client can miss its answer, and then try many dead nodes."""
+    history = History()
+    recorder = made(history, Script(HELD, *[later] * 6))
+    for _ in range(7):
+        await attempt(recorder, ACQUIRE, ACQUIRING)
+    assert len(history.wrong) == reports
+
+
 async def test_all_attempts_under_one_name_are_one_operation() -> None:
     """Silence, no leader, nobody there, and at last a grant: called first, returned last, known by the session's reference."""
     operation = await recorded(ACQUIRE, ACQUIRING, SILENCE, BUSY, NOT_SENT, GRANTED)

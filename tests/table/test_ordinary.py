@@ -40,11 +40,11 @@ from holdfast.table import (
     ordinary,
     table,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import ATTEMPTS, HIGHEST
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Session
 
-SEEDS: Final = 90
+SEEDS: Final = 121
 ENTRIES: Final = 60
 KEYS: Final = ("a", "b", "c", "d", "e")
 ODD_KEYS: Final = (
@@ -57,6 +57,7 @@ ODD_KEYS: Final = (
 )
 CONTEXTS: Final = ("t1", "t2", "t3", "t4", "t5", None)
 ODD_CONTEXTS: Final = ("", "t\n", "é" * 60, "t" * (wire.CONTEXT_BYTES_MAX + 1))
+ODD_DIGESTS: Final = ("", "d\n", "other", "é" * 60, "é" * 65)
 SESSIONS: Final = ("s1", "s2")
 OWNERS: Final = {"s2": "o2"}
 ANEW: Final = Limits(ttl_ms_min=1, ended_sessions_max=1)
@@ -69,6 +70,8 @@ LIMITS: Final = (
     replace(ANEW, waiters_per_key_max=1),
     replace(ANEW, keys_held_max=4),
     replace(ANEW, sessions_max=3),
+    replace(ANEW, done_max=1),
+    replace(ANEW, done_bytes_max=wire.RESULT_BYTES_MAX),
     replace(ANEW, request_ids_per_session_max=3),
     replace(ANEW, quotas=(Quota(prefix="a", holds=1), Quota(owner="o2", holds=2))),
 )
@@ -83,6 +86,7 @@ class Both:
         self.random = random.Random(seed)  # noqa: S311 - a seeded walk
         limits = LIMITS[seed % len(LIMITS)]
         self.short, self.long = Machine(limits), Machine(limits)
+        self.level = HIGHEST if seed % 4 else ATTEMPTS - 1
         if seed % 7 == 0:
             for each in (self.short, self.long):
                 each.state.last_token = INCARNATION_TOKENS_MAX - 10
@@ -105,7 +109,7 @@ class Both:
 
     def tell(self, *operations: Operation, elapsed_ms: int = 0) -> None:
         addressed = tuple((self.origin(), operation) for operation in operations)
-        entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms, HIGHEST)
+        entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms, self.level)
         outcomes = self.short.apply(entry)
         with (
             patch.object(ordinary, "applying", lambda _, operations, __: operations),
@@ -205,6 +209,16 @@ class Both:
         return self.perhaps_odd(fields, odd)
 
     def perhaps_odd(self, fields: dict[str, Any], odd: dict[str, tuple[Any, ...]]) -> Acquire:
+        if self.random.random() < 0.15:
+            [key] = fields["keys"]
+            attempt = Attempt(key, "d", recover=self.random.random() < 0.8)
+            odd_terms = (
+                *(Terms(attempt=Attempt(key, digest)) for digest in ODD_DIGESTS),
+                Terms(attempt=Attempt("another", "d")),
+                Terms(require_clean=True, attempt=attempt),
+            )
+            is_odd = self.random.random() < 0.5
+            fields["terms"] = self.random.choice(odd_terms) if is_odd else Terms(attempt=attempt)
         if self.random.random() < 0.4:
             name = self.random.choice(list(odd))
             fields[name] = self.random.choice(odd[name])

@@ -353,7 +353,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
            _patch(LeaseKeeper, "_renewal_failed", _renewed_in_hope, kinds=STALLS)),
     *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
-    *[Mutant(each.name, "once", each.story, _patch(each.owner, each.attribute, each.value, workload=ONCE)) for each in CHANGES],
+    *[Mutant(each.name, "once", each.story,
+             _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],
 )  # fmt: skip
 
 

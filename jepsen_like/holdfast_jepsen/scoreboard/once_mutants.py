@@ -1,4 +1,4 @@
-"""Mutants of `once` and of the lock table's attempts. The provider's books must expose each of them."""
+"""Mutants of `once` and of the lock table's attempts. The provider's books must expose each without the reference model."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def _forget_doubt_after(ending: str) -> Any:
 
 
 CHANGES: Final = (
-    Change("failure-forgets-doubt", "an attempt that raises leaves its key free",
+    Change("failure-drops-doubt", "an attempt that raises leaves its key free",
            rules, "close_after", _forget_doubt_after("failed")),
-    Change("expiry-forgets-doubt", "an attempt whose lease expires leaves its key free",
+    Change("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
            rules, "close_after", _forget_doubt_after("expired")),
-    Change("cancel-forgets-doubt", "a cancelled recovery deletes the doubt that it took over",
+    Change("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
            rules, "close_after", _forget_doubt_after("unused")),
     Change("recover-skipped", "the body runs again without a call of recover",
            OnceFunction, "_call_recover", lambda *_: NOT_DONE),

@@ -108,6 +108,8 @@ class Variant:
     changing: float = CHANGING
     """Part of the runs, of those with faults as the seed draws them, in which members change."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+    refereed: float = REFEREED
+    """Share of the runs that are compared with the reference model."""
 
     def under(self, nemesis: str) -> Variant:
         """With the faults that `--nemesis` names (`plan.kinds_of`)."""
@@ -240,7 +242,7 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         carry=wire.through_the_codec if rng.chance(0.25) else None,
         client_class=variant.client_class,
     )
-    if varied.engine_class in OURS and Rng(seed, "referee").chance(REFEREED):
+    if varied.engine_class in OURS and Rng(seed, "referee").chance(variant.refereed):
         cluster.watch.referee = sizes.referee(varied.limits, pace)
     if isinstance(cluster, ChangingCluster) and planned & set(plans.SPOILING):
         cluster.voters_min = 3

@@ -83,7 +83,7 @@ SELDOMS = 0.06
 """Part of the others that have one of the workloads `SELDOM`."""
 REDIS_PORTS = 0.05
 """And of the rest those whose clients use the port for Redis."""
-ONCES = 0.1
+ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
 CROWD = 15
 """Sessions of each process in a storm: some seventy of all, each renewed within every second or two."""
@@ -98,7 +98,7 @@ def draw(rng: Rng, ledgers: Rng) -> Mix:
         name = ledgers.choice(SELDOM)
     elif ledgers.chance(REDIS_PORTS):
         name = REDIS_PORT
-    elif ledgers.chance(ONCES):
+    elif ledgers.chance(ONCE_SHARE):
         name = once.ONCE
     return make(name, rng)
 

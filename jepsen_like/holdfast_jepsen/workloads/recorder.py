@@ -47,7 +47,7 @@ class _Record:
     open: int = 0
     """Attempts that have neither been answered nor given up."""
     again: int = 0
-    """Attempts that began although there was an answer already."""
+    """Attempts that began after a definite answer, and got a response. A client that missed the answer may try many dead nodes."""
     may_have: bool = False
     """An attempt that brought no answer may have taken effect."""
 
@@ -102,7 +102,7 @@ class Recorder:
         if self.is_over:
             raise NotSent("the process is gone")
         record, sent = self._record_of(request), self._now()
-        self._is_asked_in_vain(record)
+        was_answered = record.operation.returned is not None
         self._before_sending()
         self.observer(request.path, "request")
         record.open += 1
@@ -116,6 +116,8 @@ class Recorder:
             record.may_have = True
             raise
         record.open -= 1
+        if was_answered:
+            self._is_asked_in_vain(record)
         self._answered(record, request, answer, sent)
         self.observer(request.path, "response")
         return answer
@@ -143,7 +145,7 @@ class Recorder:
     def _is_asked_in_vain(self, record: _Record) -> None:
         """The library may be late to learn that there is an answer, and does not go on for ever."""
         operation = record.operation
-        record.again += operation.returned is not None and operation.kind in ANSWERED_ONCE
+        record.again += operation.kind in ANSWERED_ONCE
         if record.again == IN_VAIN_MAX:
             self._history.wrong.append(
                 f"{self._process} goes on to ask for {operation.kind} {operation.token}, which was answered"
