@@ -13,6 +13,7 @@ from typing import Any
 from holdfast import wire
 
 from .attempts import check_room
+from .levels import ATTEMPTS
 from .limits import INCARNATION_TOKENS_MAX, KEY_CHARS_SURELY_SHORT
 from .operations import (
     PLAIN,
@@ -209,6 +210,7 @@ def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
     attempt = terms.attempt
     return (
         attempt is not None
+        and state.level >= ATTEMPTS
         and terms == Terms(attempt=attempt)
         and attempt.key == key
         and 0 < len(attempt.digest) <= wire.DIGEST_BYTES_MAX // 4
