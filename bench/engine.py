@@ -40,7 +40,7 @@ from holdfast.table.outcomes import Granted
 from holdfast_coordinator.config.certificates import CertificateFiles
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.collector import Collector
+from holdfast_coordinator.node.gc_tuning import Collector
 from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.server import boot_time_ns
 

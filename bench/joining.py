@@ -37,7 +37,7 @@ import holdfast
 from holdfast.table import Acquire, Entry, Machine, OpenSession, Origin
 from holdfast_coordinator import config as cluster_config
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_coordinator.raft.seeding import Seed, seed_all
+from holdfast_coordinator.raft.storage.seeding import Seed, seed_all
 
 LOCKS, QUICK_LOCKS = 1_000_000, 20_000
 WORKERS = 64

@@ -1,4 +1,4 @@
-"""From the result of a run: what a terminal shows, the charts, docs/performance.md, and the headline of README.md.
+"""From the result of a run: what a terminal shows, the charts, docs/internals/performance.md, and the headline of README.md.
 
     python bench/report.py bench/results/latest.json               the table, and charts into bench/results/charts
     python bench/report.py bench/results/published.json --publish  the pages and the charts anew
@@ -18,7 +18,7 @@ from measuring import DISTURBED_CORES, FOLDER
 from promises import NOT_MEASURED, Figure, figures
 from tables import grid_of_headline, tables
 
-PAGE = FOLDER.parent / "docs" / "performance.md"
+PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
 README = FOLDER.parent / "README.md"
 CHARTS = PAGE.parent / "performance"
 PAGE_COLUMNS = 140
@@ -80,7 +80,7 @@ def text(result: dict[str, Any]) -> str:
 
 
 def markdown(result: dict[str, Any]) -> str:
-    """The part of docs/performance.md between its markers."""
+    """The part of docs/internals/performance.md between its markers."""
     facts = result["machine"]
     told = ", ".join(f"{name} {version}" for name, version in collected(result, "versions").items())
     found = figures(result)

@@ -159,7 +159,9 @@ def _runs(result: dict[str, Any]) -> dict[str, dict[str, str]]:
 def main() -> int:
     options = parser(__doc__)
     options.add_argument("--full", action="store_true", help="a million held locks, too")
-    options.add_argument("--publish", action="store_true", help="write docs/performance.md anew")
+    options.add_argument(
+        "--publish", action="store_true", help="write docs/internals/performance.md anew"
+    )
     options.add_argument("--only", help="some of them, e.g. cycles,handover")
     options.add_argument("--peers", help="some of them, e.g. etcd,redis; '' for none")
     options.add_argument(

@@ -15,7 +15,7 @@ import time
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 from holdfast_jepsen.checker.raft_invariants import RaftInvariants
 from holdfast_jepsen.checker.watched_host import WatchedHost
 from holdfast_jepsen.reference.referee import Referee

@@ -38,11 +38,11 @@ from holdfast.table.operations import Acquire, Release
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node, compaction
-from holdfast_coordinator.node.collector import Collector
+from holdfast_coordinator.node.gc_tuning import Collector
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig
-from holdfast_coordinator.raft.compactor import Job, compact
-from holdfast_coordinator.raft.disk import OsDirectory
-from holdfast_coordinator.raft.snapshots import HEADER_BYTES
+from holdfast_coordinator.raft.snapshot.compactor import Job, compact
+from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES
+from holdfast_coordinator.raft.storage.disk import OsDirectory
 
 PAUSE_MS_MAX = 50.0
 QUICK_LOCKS = 20_000

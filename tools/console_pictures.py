@@ -1,4 +1,4 @@
-"""Makes the pictures of docs/console.md: a cluster with trouble in it, and what the console shows of it.
+"""Makes the pictures of docs/operations/console.md: a cluster with trouble in it, and what the console shows of it.
 
     .venv/bin/python tools/console_pictures.py [DIRECTORY]
 
@@ -100,7 +100,7 @@ async def documented(browser: Browser, url: str) -> None:
     for name, (screen, size, scheme) in DOCUMENTED.items():
         page = await opened(browser, url, size, scheme)
         await show(page, screen)
-        await page.screenshot(path=ROOT / "docs" / f"{name}.png")
+        await page.screenshot(path=ROOT / "docs" / "operations" / f"{name}.png")
         await page.close()
 
 

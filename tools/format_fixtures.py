@@ -60,9 +60,10 @@ from holdfast.table import (
 )
 from holdfast.table.levels import ATTEMPTS, HIGHEST, MEMBERS_CHANGE
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_coordinator.raft import frames, messages
-from holdfast_coordinator.raft.configuration import Configuration, Member
-from holdfast_coordinator.raft.peers import Introduction
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.membership.configuration import Configuration, Member
+from holdfast_coordinator.raft.membership.peers import Introduction
+from holdfast_coordinator.raft.transport import frames
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "formats"
 CLUSTER: Final = "kept"

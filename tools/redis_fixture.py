@@ -24,7 +24,7 @@ from holdfast import wire
 from holdfast.connection.http import Request
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.base import StoreTransport
-from holdfast.stores.redis import RedisStore
+from holdfast.stores.redis.store import RedisStore
 from holdfast_jepsen.servers.redis import RedisServer
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "redis"

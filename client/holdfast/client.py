@@ -42,8 +42,8 @@ from holdfast.options import (
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import Contexts, ThreadHolder
 from holdfast.runtime.event_loop import ClientLoop
+from holdfast.sessions.caller_requests import Asked, ask
 from holdfast.sessions.holds import Holds, report_nothing_released
-from holdfast.sessions.named import Asked, ask
 from holdfast.sessions.pool import Sessions
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 from holdfast.stores.address import open_store

@@ -45,7 +45,7 @@ def prepare_tables(connection: Connection) -> None:
             _add_refund_ids(connection)
         except Exception as error:
             error.add_note(
-                "The ledger was not migrated and is unchanged: see docs/ledger.md, 'Upgrading'."
+                "The ledger was not migrated and is unchanged: see docs/guide/ledger.md, 'Upgrading'."
             )
             raise
 

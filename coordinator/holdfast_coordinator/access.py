@@ -2,7 +2,7 @@
 
 Rule: pure, and the same on every node. So any node decides about any call by itself, and nothing is replicated. Credentials are
 stored only as SHA-256 digests, so nobody can call with what is in the file. Everything that is not granted is refused; there are
-no rules that forbid. Not known here: HTTP, and which call needs which right (`http/rights.py`).
+no rules that forbid. Not known here: HTTP, and which call needs which right (`http/auth/rights.py`).
 """
 
 from __future__ import annotations

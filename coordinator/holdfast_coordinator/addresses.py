@@ -1,7 +1,7 @@
 """Reads the addresses of the other nodes from cluster.yml again while the node runs, for a node that returns at another address.
 
-    who votes      is in the log (raft/membership.py); a name is proved by the cluster secret (and its certificate), and belongs
-                   to one data directory (raft/peers.py)
+    who votes      is in the log (raft/membership/reconfiguration.py); a name is proved by the cluster secret (and its certificate), and belongs
+                   to one data directory (raft/membership/peers.py)
     address        only where other nodes look for that name
 
 So an address does not affect safety; with a wrong one a node is not found. Changes that look like a mistake are refused: an older

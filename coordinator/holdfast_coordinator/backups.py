@@ -1,8 +1,8 @@
 """Reads a backup file, and starts a cluster from one: `holdfast backup verify` and `holdfast restore`.
 
-    backup   a snapshot file (raft/snapshots.py): cluster, index, term, format, length and SHA-256 in its head, then the state of
+    backup   a snapshot file (raft/snapshot/snapshots.py): cluster, index, term, format, length and SHA-256 in its head, then the state of
              the lock table. Each backup was read back and checked against the invariants of the table before it was sent.
-    restore  the same state in the next incarnation (table/incarnations.py), written into empty directories (raft/seeding.py)
+    restore  the same state in the next incarnation (table/incarnations.py), written into empty directories (raft/storage/seeding.py)
 
 Rule: what a restore writes depends on the file, cluster.yml and the options alone. So it can be done on each machine separately,
 and nodes that got different ones do not found a cluster together. Offline: no node runs meanwhile.
@@ -28,9 +28,10 @@ from holdfast.table import (
     incarnation_of,
 )
 from holdfast_coordinator.config import ClusterConfig
-from holdfast_coordinator.raft import seeding, snapshots
-from holdfast_coordinator.raft.configuration import unwrap
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.storage import seeding
 
 ANSWER_SECONDS: Final = 1.0
 """What a node gets to accept a connection, before it is taken for stopped."""

@@ -1,15 +1,15 @@
 # A Holdfast cluster: three nodes on this machine. `holdfast up` runs it as it stands.
 # All nodes read the same file. `cluster`, `nodes`, `limits` and `quotas` must be the same on all of them.
-# docs/configuration.md describes every setting.
+# docs/reference/configuration.md describes every setting.
 
 # Name of the cluster. A node refuses connections and data of a cluster with another name.
 cluster: holdfast-local
 
-# Raise it by one for each restore, on every machine (docs/backup-and-restore.md). New fences are then above all earlier ones, and nodes
+# Raise it by one for each restore, on every machine (docs/operations/backup-and-restore.md). New fences are then above all earlier ones, and nodes
 # of the old cluster are refused.
 # incarnation: 1
 
-# Raise it by one for each change of an address below (docs/replacing-a-node.md).
+# Raise it by one for each change of an address below (docs/operations/replacing-a-node.md).
 # epoch: 1
 
 # Folder of the journals, relative to this file. Each node uses <data_dir>/<name>.
@@ -28,7 +28,7 @@ data_dir: ./data
 #   key: tls/{node}.key           # without a passphrase; chmod 600
 
 # HTTPS (TLS 1.3) for callers. The certificate contains the host name that callers use. `ca` signs client certificates; without it the node
-# asks for none. New files need no restart. docs/security.md has the commands.
+# asks for none. New files need no restart. docs/operations/security.md has the commands.
 # http_tls:
 #   certificate: tls/{node}-http.pem
 #   key: tls/{node}-http.key
@@ -50,7 +50,7 @@ data_dir: ./data
 # insecure: "whoever reaches these addresses may do everything"
 
 # Use an odd number: three nodes tolerate the loss of one, five the loss of two.
-# `redis` is optional: the address for lock clients of Redis (docs/redis-port.md).
+# `redis` is optional: the address for lock clients of Redis (docs/guide/redis-port.md).
 nodes:
   - {name: n1, http: 127.0.0.1:7601, raft: 127.0.0.1:7701, redis: 127.0.0.1:7801}
   - {name: n2, http: 127.0.0.1:7602, raft: 127.0.0.1:7702, redis: 127.0.0.1:7802}
@@ -68,10 +68,10 @@ nodes:
 #   after_mib: 64
 #   keep_entries: 10000       # stay in the journal, for nodes that were briefly disconnected
 
-# Limits the format level during an upgrade, so that nodes can return to the previous version (docs/upgrading.md).
+# Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
 # format_level_max: 1
 
-# The page for people at /ui/ of each node (docs/console.md).
+# The page for people at /ui/ of each node (docs/operations/console.md).
 # console: false
 
 # A request beyond a limit gets 429 `limit_reached` (or 413) with the name of the limit.

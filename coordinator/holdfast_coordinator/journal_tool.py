@@ -15,15 +15,15 @@ import msgspec
 
 from holdfast.table import decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     ENTRY_NO_OP,
     ENTRY_OWN,
     MessageError,
     parse_admission,
 )
-from holdfast_coordinator.raft.offline import inspect
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.storage.verification import inspect
 
 SESSION_CHARS_SHOWN = 6
 

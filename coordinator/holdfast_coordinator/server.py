@@ -18,25 +18,23 @@ from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table import Levels
 from holdfast.table.levels import HIGHEST
 from holdfast.table.limits import digest
+from holdfast_coordinator import descriptors, logs
+from holdfast_coordinator.addresses import AddressFile
+from holdfast_coordinator.bootstrap_check import how_to_found, is_waiting, why_not_founded
+from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
-from holdfast_coordinator.node import compaction
-from holdfast_coordinator.node.collector import Collector
+from holdfast_coordinator.http import HttpFailure, HttpServer, Metrics, start_http
+from holdfast_coordinator.node import Node, compaction
+from holdfast_coordinator.node.gc_tuning import Collector
+from holdfast_coordinator.node.node import why_not_readable
 from holdfast_coordinator.node.readiness import ReadinessLog, sentence
 from holdfast_coordinator.node.vitals import VitalSigns
-
-from . import descriptors, logs
-from .addresses import AddressFile
-from .config import ClusterConfig
-from .founding import how_to_found, is_waiting, why_not_founded
-from .http import HttpFailure, HttpServer, Metrics, start_http
-from .node import Node
-from .node.node import why_not_readable
-from .raft import CompactionConfig, Engine, EngineConfig, EngineFailure
-from .raft.ports import EnginePort
-from .reach import only_here
-from .redis import RedisFailure, RedisServer, start_redis
-from .server_certificates import ServerCertificate
-from .service_manager import ServiceManager
+from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, EngineFailure
+from holdfast_coordinator.raft.ports import EnginePort
+from holdfast_coordinator.reachability import only_here
+from holdfast_coordinator.redis import RedisFailure, RedisServer, start_redis
+from holdfast_coordinator.server_certificates import ServerCertificate
+from holdfast_coordinator.service_manager import ServiceManager
 
 log = structlog.get_logger("holdfast.server")
 

@@ -5,7 +5,7 @@ nodes:
   - {name: n1, http: "n1:7601", raft: "n1:7701"}
   - {name: n2, http: "n2:7601", raft: "n2:7701"}
   - {name: n3, http: "n3:7601", raft: "n3:7701"}
-  # From three nodes to five: take the two # away, and go on as docs/deployment.md says.
+  # From three nodes to five: take the two # away, and go on as docs/operations/deployment.md says.
   # - {name: n4, http: "n4:7601", raft: "n4:7701"}
   # - {name: n5, http: "n5:7601", raft: "n5:7701"}
 

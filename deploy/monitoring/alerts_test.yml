@@ -42,14 +42,14 @@ tests:
         alertname: HoldfastNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, job: holdfast, instance: n3, cluster: c}
-            exp_annotations: {summary: n3 does not answer., runbook: docs/runbook.md#holdfastnodedown}
+            exp_annotations: {summary: n3 does not answer., runbook: docs/operations/runbook.md#holdfastnodedown}
       - eval_time: 6m
         alertname: HoldfastMajorityAtRisk
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: "2 nodes of c serve: one more lost, and nothing is granted."
-              runbook: docs/runbook.md#holdfastmajorityatrisk
+              runbook: docs/operations/runbook.md#holdfastmajorityatrisk
 
   - name: one of five is dead, and the majority is not at risk
     interval: 15s
@@ -87,7 +87,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: No node of c knows a leader. Nothing is granted, renewed or released.
-              runbook: docs/runbook.md#holdfastnoleader
+              runbook: docs/operations/runbook.md#holdfastnoleader
 
   - name: every node tells of the same expiries, and they are counted once
     interval: 15s
@@ -115,7 +115,7 @@ tests:
           - exp_labels: {severity: warning, instance: n1, cluster: c}
             exp_annotations:
               summary: The disk of n1 needs 496ms to make a record durable.
-              runbook: docs/runbook.md#holdfastdiskslow
+              runbook: docs/operations/runbook.md#holdfastdiskslow
 
   - name: a disk fills up, and a certificate has two weeks left
     interval: 1m
@@ -130,7 +130,7 @@ tests:
           - exp_labels: {severity: critical, instance: n1, cluster: c}
             exp_annotations:
               summary: "n1 has 190.7MiB left for its data; at 0 it stops."
-              runbook: docs/runbook.md#holdfastdisknearlyfull
+              runbook: docs/operations/runbook.md#holdfastdisknearlyfull
       - {eval_time: 20m, alertname: HoldfastCertificateExpires, exp_alerts: []}
       - eval_time: 30m
         alertname: HoldfastCertificateExpires
@@ -138,4 +138,4 @@ tests:
           - exp_labels: {severity: warning, instance: n1, cluster: c, use: raft_tls.certificate}
             exp_annotations:
               summary: "raft_tls.certificate of n1 expires in 13d 23h 40m 0s."
-              runbook: docs/runbook.md#holdfastcertificateexpires
+              runbook: docs/operations/runbook.md#holdfastcertificateexpires

@@ -1,4 +1,4 @@
-# /etc/holdfast/cluster.yml: the same file on all three machines. docs/configuration.md has every setting, docs/security.md says how
+# /etc/holdfast/cluster.yml: the same file on all three machines. docs/reference/configuration.md has every setting, docs/operations/security.md says how
 # the certificates are made.
 cluster: payments
 data_dir: /var/lib/holdfast

@@ -36,7 +36,7 @@ examples:
   holdfast-jepsen live --nemesis partition,kill,pause --time 60 --nodes 5
   holdfast-jepsen scoreboard answers-before-sync votes-forgotten
   holdfast-jepsen stock --seeds 20
-docs/testing.md explains what is checked and every file that is written.
+docs/internals/testing.md explains what is checked and every file that is written.
 """
 LINE_SECONDS = 2.0
 """Between progress lines where nobody watches."""

@@ -13,14 +13,14 @@ from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
+from holdfast_coordinator.bootstrap_check import why_not_founded, why_stuck
 from holdfast_coordinator.config import load
-from holdfast_coordinator.founding import why_not_founded, why_stuck
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft.configuration import Configuration, Member, wrap
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.disk import OsDirectory
-from holdfast_coordinator.raft.peers import PeerBook
-from holdfast_coordinator.raft.snapshots import write_snapshot
+from holdfast_coordinator.raft.membership.configuration import Configuration, Member, wrap
+from holdfast_coordinator.raft.membership.peers import PeerBook
+from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.disk import OsDirectory
 
 if TYPE_CHECKING:
     from collections.abc import Callable

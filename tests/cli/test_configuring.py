@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast_coordinator.config import first as first_config
+from holdfast_coordinator.config import default_file as first_config
 from holdfast_coordinator.config import load
 
 ONE_NODE = """\

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from holdfast.cli.credential import credential
 from holdfast.protocol.bearer import BEARER_BYTES_MAX
 from holdfast_coordinator.access import AccessFile, IdentityFile, checked
-from holdfast_coordinator.http import callers
+from holdfast_coordinator.http.auth import authentication as callers
 
 if TYPE_CHECKING:
     from click.testing import Result

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 from holdfast.cli.app import command
 from holdfast.table import Entry, encode_entry
 from holdfast.table.operations import Acquire, Origin
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.messages import ENTRY_NO_OP, ENTRY_OWN, admission_command
+from holdfast_coordinator.raft.core.messages import ENTRY_NO_OP, ENTRY_OWN, admission_command
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
 
 SESSION = "0123456789abcdef0123456789abcdef"
 

@@ -18,7 +18,7 @@ from holdfast_coordinator.local_cluster import free_ports
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-STALE_WRITER = Path(__file__).parents[2] / "docs" / "stale_writer.py"
+STALE_WRITER = Path(__file__).parents[2] / "docs" / "guide" / "stale_writer.py"
 WITHIN_SECONDS = 120
 """Three interpreters on a busy machine; only a broken test waits this long."""
 

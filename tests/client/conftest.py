@@ -21,8 +21,8 @@ from holdfast import wire
 from holdfast.client import AsyncClient, Ports, Settings
 from holdfast.connection.http import Request
 from holdfast.runtime.clock import BootClock
-from holdfast.stores.memory_calls import MemoryTransport
-from holdfast.stores.memory_node import MemoryNode
+from holdfast.stores.memory.node import MemoryNode
+from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.table import Acquire, Cancel, Granted, Limits, OpenSession, Release
 from holdfast.testing.clock import VirtualClock, VirtualTime
 

@@ -1,4 +1,4 @@
-"""The Pythons that the table of docs/client.md is tried on: the oldest that the project admits, and the newest that is here.
+"""The Pythons that the table of docs/guide/client.md is tried on: the oldest that the project admits, and the newest that is here.
 
 Rule: the one that runs the tests needs nothing. For another one the dependencies of the client are installed into pytest's cache,
 once and within a bound. If that cannot be done, the test says so and fails, unless HOLDFAST_TEST_WITHOUT names `python`.

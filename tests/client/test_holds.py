@@ -10,9 +10,9 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, Hooks
 from holdfast.options import DEFAULTS, LockOptions
+from holdfast.sessions.caller_requests import ask
 from holdfast.sessions.holds import LOST_REMEMBERED_MAX, NAMED_MAX, NOT_HELD, Holds, some_of
 from holdfast.sessions.lease import Lease
-from holdfast.sessions.named import ask
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
 SHARED = LockOptions(mode="shared")

@@ -1,4 +1,4 @@
-"""docs/client.md: every piece of code on the page runs, in order, against a real store in memory."""
+"""docs/guide/client.md: every piece of code on the page runs, in order, against a real store in memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from holdfast_ledger import AsyncLedger
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[2] / "docs" / "client.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "client.md"
 BLOCKS = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 

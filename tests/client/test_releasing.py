@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.sessions import named as asked
-from holdfast.sessions.named import ask, asked_for
+from holdfast.sessions import caller_requests as asked
+from holdfast.sessions.caller_requests import ask, asked_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""The table "Program shapes" of docs/client.md: a program for each line, on the oldest and on the newest Python."""
+"""The table "Program shapes" of docs/guide/client.md: a program for each line, on the oldest and on the newest Python."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from . import pythons
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[2] / "docs" / "client.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "client.md"
 SECONDS_MAX = 40
 """For one program. It needs less than a second, and a busy machine several times that."""
 

@@ -52,7 +52,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 def code_of(page: str) -> list[str]:
     """The pieces of a page, each with as many lines before it as on the page, so that a failure names the line."""
-    text = (DOCS / f"{page}.md").read_text()
+    text = next(DOCS.rglob(f"{page}.md")).read_text()
     found = re.finditer(r"```python\n(.*?)```", text, re.DOTALL)
     return ["\n" * text.count("\n", 0, each.start(1)) + each.group(1) for each in found]
 

@@ -1,4 +1,4 @@
-"""docs/configuration.md says what the code does: made from it, complete, and with limits that are the real ones."""
+"""docs/reference/configuration.md says what the code does: made from it, complete, and with limits that are the real ones."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from holdfast_coordinator.config import (
     load,
 )
 from holdfast_coordinator.config import page as config_page
-from holdfast_coordinator.config import walk as config_walk
+from holdfast_coordinator.config import setting_paths as config_walk
 from holdfast_coordinator.config.page import LIMITS, SETTINGS, Between, Undescribed
 from holdfast_coordinator.logs import ENV_FORMAT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "configuration.md"
 
 COMPANIONS: dict[str, dict[str, Any]] = {
     # The three times depend on each other, so the others are put where they are in nobody's way.
@@ -53,7 +53,7 @@ def good() -> dict[str, Any]:
 
 
 def test_the_page_is_made_from_the_code() -> None:
-    """Renew it with `python -m holdfast_coordinator.config.page > docs/configuration.md`."""
+    """Renew it with `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`."""
     assert PAGE.read_text() == config_page.render()
 
 

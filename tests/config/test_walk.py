@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 import pytest
 
-from holdfast_coordinator.config.walk import line_of, names_at, struct_at, walk
+from holdfast_coordinator.config.setting_paths import line_of, names_at, struct_at, walk
 
 
 class Right(msgspec.Struct, frozen=True):

@@ -18,7 +18,7 @@ from sqlalchemy import Engine, create_engine, event
 import holdfast
 import holdfast.testing
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast.stores import memory_node
+from holdfast.stores.memory import node as memory_node
 from holdfast.table import Limits
 from holdfast_coordinator.local_cluster import LocalCluster
 

@@ -17,8 +17,8 @@ import pytest
 import redis
 
 import holdfast
-from holdfast.stores.forgotten import FOLLOWS_CLOCK_FROM
-from holdfast.stores.redis_functions import PREFIX
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
+from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
 from servers.absent import cannot_run

@@ -14,7 +14,7 @@ import pytest
 from django.conf import settings
 
 import holdfast
-from holdfast.stores.memory import node_of
+from holdfast.stores.memory.store import node_of
 from holdfast_coordinator.local_cluster import free_ports
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""docs/frameworks.md is run: each of its programs, as it stands there, in its framework."""
+"""docs/guide/frameworks.md is run: each of its programs, as it stands there, in its framework."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from conftest import Locks
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "frameworks.md"
+PAGE = ROOT / "docs" / "guide" / "frameworks.md"
 
 
 class CardDeclined(Exception):

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_coordinator.demo import run_demo, stage
-from holdfast_coordinator.demo.faults import BODY_STEPS, RECOVERY_STEPS
+from holdfast_demo import run_demo, stage
+from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -172,7 +172,7 @@ async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_work
 def test_a_demo_that_cannot_continue_says_why(tmp_path, monkeypatch, capfd):
     """It prints the reason and the folder of the logs, not a traceback."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("holdfast_coordinator.demo.director.STALL_SECONDS_MAX", 0.0)
+    monkeypatch.setattr("holdfast_demo.director.STALL_SECONDS_MAX", 0.0)
     assert run_demo(None, workers=2) == 1
     assert "could not continue: no message was settled" in capfd.readouterr().err
     assert list(tmp_path.glob("*/provider.log"))

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.demo.message_queue import MessageQueue
-from holdfast_coordinator.demo.messages import Message
+from holdfast_demo.message_queue import MessageQueue
+from holdfast_demo.messages import Message
 
 
 def message(number: int, customer: str = "c") -> Message:

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.demo import messages as module
-from holdfast_coordinator.demo.messages import Malformed, Message, MessagesError, read_messages
-from holdfast_coordinator.demo.sample import SAMPLE_FILE, as_text
+from holdfast_demo import messages as module
+from holdfast_demo.messages import Malformed, Message, MessagesError, read_messages
+from holdfast_demo.sample import SAMPLE_FILE, as_text
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from holdfast_coordinator.demo.message_store import Message
-from holdfast_coordinator.demo.provider import IN_DOUBT_CUSTOMER, Statement
-from holdfast_coordinator.demo.reconciliation import Status, reconcile
-from holdfast_coordinator.demo.report import show_summary
-from holdfast_coordinator.demo.scene import Frozen, Scene
-from holdfast_coordinator.demo.summary import Summary
+from holdfast_demo.message_store import Message
+from holdfast_demo.provider import IN_DOUBT_CUSTOMER, Statement
+from holdfast_demo.reconciliation import Status, reconcile
+from holdfast_demo.report import show_summary
+from holdfast_demo.scene import Frozen, Scene
+from holdfast_demo.summary import Summary
 
 ONE = Message("[b]p-1", IN_DOUBT_CUSTOMER, "collect", 500, "EUR")
 WRONG = replace(ONE, amount=501)

@@ -6,9 +6,9 @@ import io
 
 from rich.console import Console
 
-from holdfast_coordinator.demo.messages import Message
-from holdfast_coordinator.demo.scene import Frozen, GrantGaps, NodeLine, Scene, WorkerLine
-from holdfast_coordinator.demo.view import View, render
+from holdfast_demo.messages import Message
+from holdfast_demo.scene import Frozen, GrantGaps, NodeLine, Scene, WorkerLine
+from holdfast_demo.view import View, render
 
 ONE = Message("p-1", "1", "collect", 500, "EUR")
 

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 
 import holdfast
-from holdfast_coordinator.demo import link, provider, provider_server
-from holdfast_coordinator.demo.books import FencedBooks
-from holdfast_coordinator.demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, Step
-from holdfast_coordinator.demo.link import Outcome
-from holdfast_coordinator.demo.message_store import Message
-from holdfast_coordinator.demo.worker import Worker
+from holdfast_demo import link, provider, provider_server
+from holdfast_demo.books import FencedBooks
+from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, Step
+from holdfast_demo.link import Outcome
+from holdfast_demo.message_store import Message
+from holdfast_demo.worker import Worker
 
 COLLECT = Message("p-1", "1234", "collect", 500, "EUR")
 REFUND = Message("p-1", "1234", "refund", 200, "EUR", "r1")

@@ -124,8 +124,8 @@ def test_the_configuration_that_the_chart_writes_is_good(
 
 
 def test_the_commands_of_the_page_install_it(tmp_path: Path) -> None:
-    """`helm install` of docs/deployment.md, with the values file that stands above it, the digest filled in."""
-    page = (ROOT / "docs" / "deployment.md").read_text()
+    """`helm install` of docs/operations/deployment.md, with the values file that stands above it, the digest filled in."""
+    page = (ROOT / "docs" / "operations" / "deployment.md").read_text()
     written = re.search(
         r"^cat > (\S+) <<'END'\n(.*?)^END\nhelm install (.*?)$", page, re.MULTILINE | re.DOTALL
     )

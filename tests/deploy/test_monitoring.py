@@ -84,12 +84,12 @@ def test_an_alert_says_what_it_means_and_where_to_read_on(rule: dict[str, Any]) 
     """A severity, a sentence, and the section of the runbook that bears its name."""
     assert rule["labels"]["severity"] in {"critical", "warning"}
     assert rule["annotations"]["summary"].endswith(".")
-    assert rule["annotations"]["runbook"] == f"docs/runbook.md#{rule['alert'].lower()}"
+    assert rule["annotations"]["runbook"] == f"docs/operations/runbook.md#{rule['alert'].lower()}"
 
 
 def test_every_alert_has_its_section_in_the_runbook_and_no_section_is_left_over() -> None:
     """Each with what it means, what to look at, and what to do."""
-    text = (ROOT / "docs" / "runbook.md").read_text()
+    text = (ROOT / "docs" / "operations" / "runbook.md").read_text()
     sections = dict(
         re.findall(r"^## (Holdfast\w+)\n(.*?)(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)
     )
@@ -101,7 +101,11 @@ def test_every_alert_has_its_section_in_the_runbook_and_no_section_is_left_over(
 
 def test_what_the_runbook_looks_at_exists(exported: frozenset[str]) -> None:
     """Metrics that it names are exported."""
-    named = set(re.findall(r"`(holdfast_[a-z_]+)", (ROOT / "docs" / "runbook.md").read_text()))
+    named = set(
+        re.findall(
+            r"`(holdfast_[a-z_]+)", (ROOT / "docs" / "operations" / "runbook.md").read_text()
+        )
+    )
     histograms = {name.removesuffix("_bucket") for name in exported if name.endswith("_bucket")}
     assert named
     assert named <= exported | histograms
@@ -176,7 +180,9 @@ def test_promtool_takes_the_configuration_of_the_compose_file(tmp_path: Path) ->
 def test_the_commands_of_the_runbook_can_be_typed() -> None:
     """Whoever is woken at night types what stands there: it exists, and lacks no option."""
     values = {"TOKEN": "1", "FILE": __file__, "DIRECTORY": "."}
-    named = re.findall(r"`holdfast ([^`]+)`", (ROOT / "docs" / "runbook.md").read_text())
+    named = re.findall(
+        r"`holdfast ([^`]+)`", (ROOT / "docs" / "operations" / "runbook.md").read_text()
+    )
     assert named
     for each in named:
         found: click.Command = command

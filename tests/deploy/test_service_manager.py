@@ -18,7 +18,7 @@ import pytest
 from holdfast.table import Limits
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.raft.scripted import ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from holdfast_coordinator.service_manager import PINGS_PER_WATCHDOG, ServiceManager
 
 if TYPE_CHECKING:

@@ -193,7 +193,7 @@ async def collect(payment: str, amount: int) -> str:
         return done.result
 ```
 """
-"""The handler that docs/testing_workers.md showed before `once`, with this test's provider."""
+"""The handler that docs/guide/testing_workers.md showed before `once`, with this test's provider."""
 
 
 @pytest.mark.parametrize("failure", FAILURES)
@@ -214,7 +214,7 @@ def test_the_control_pays_twice(failure: str) -> None:
 )
 def test_a_mistake_in_a_page_is_found(right: str, wrong: str, finding: str) -> None:
     """Each of these edits passes when nothing fails."""
-    handler = find_handlers("edited", PAGES["docs/ledger.md"].replace(right, wrong))[0]
+    handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[0]
     with pytest.raises(AssertionError, match=finding):
         check(handler, "exception")
 

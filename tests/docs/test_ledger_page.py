@@ -1,4 +1,4 @@
-"""docs/ledger.md runs as one program."""
+"""docs/guide/ledger.md runs as one program."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from page_provider import CardDeclined, Provider
 
-PAGE = Path(__file__).parents[2] / "docs" / "ledger.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "ledger.md"
 
 
 def joined(language: str) -> str:

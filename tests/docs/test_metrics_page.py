@@ -1,4 +1,4 @@
-"""docs/metrics.md lists every metric that there is, with its type and its labels, and no other."""
+"""docs/reference/metrics.md lists every metric that there is, with its type and its labels, and no other."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.contrib.prometheus import ClientMetrics
 from holdfast.errors import LossCode
 from servers.scripted_node import metrics_of_a_node
 
-PAGE = Path(__file__).parents[2] / "docs" / "metrics.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
 LABELS = {"version", "reason", "use", "outcome", "by", "route", "method", "status", "limit", "code"}
 """All of them have few values, which are known before anybody asks for a lock."""
 OF_EVERY_PROCESS = "process_"

@@ -17,7 +17,7 @@ README = ROOT / "README.md"
 PAGES = sorted(
     [
         *ROOT.glob("*.md"),
-        *ROOT.glob("docs/*.md"),
+        *ROOT.glob("docs/**/*.md"),
         *ROOT.glob("jepsen_like/*.md"),
         *ROOT.glob("examples/*/*.md"),
     ]
@@ -59,7 +59,7 @@ def test_links_lead_to_headings(page: Path) -> None:
 def test_the_readme_names_every_page() -> None:
     """So that each can be found from the first one."""
     linked = {(ROOT / link).resolve() for link in LINK.findall(README.read_text())}
-    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("*.md")} - {README}
+    pages = {*ROOT.glob("docs/**/*.md"), *ROOT.glob("*.md")} - {README}
     assert sorted(page.name for page in pages - linked) == []
 
 
@@ -80,7 +80,7 @@ def test_the_handler_of_the_readme_is_short() -> None:
 
 def test_the_figures_of_the_readme_are_the_measured_ones() -> None:
     """They are taken anew from time to time: the program that publishes them writes the README, too."""
-    performance = (ROOT / "docs" / "performance.md").read_text()
+    performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
     (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
     assert len(cells) >= 6
@@ -102,7 +102,7 @@ def test_the_first_program_of_the_readme_works(
 @pytest.mark.cluster
 def test_the_calls_with_curl_answer_as_the_page_says(cluster_endpoints: str) -> None:
     """Each block of the shell is followed by the answer, of which the page shows a part."""
-    page = ROOT / "docs" / "http.md"
+    page = ROOT / "docs" / "guide" / "http.md"
     nodes = dict(zip(CLUSTER.split(","), cluster_endpoints.split(","), strict=True))
     told: dict[str, Any] = {}
     calls = blocks(page, "sh")

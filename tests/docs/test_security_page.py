@@ -1,4 +1,4 @@
-"""What docs/security.md shows works: its cluster.yml, its commands for certificates, its figures, its words."""
+"""What docs/operations/security.md shows works: its cluster.yml, its commands for certificates, its figures, its words."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast_coordinator.access import Right
 from holdfast_coordinator.config import INSECURE, HttpLimits, certificates, load
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/security.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/operations/security.md").read_text(encoding="utf-8")
 OPENSSL_SECONDS_MAX = 50
 
 

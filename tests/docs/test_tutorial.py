@@ -1,4 +1,4 @@
-"""docs/tutorial.md is walked: every piece of Python in order, every command, and what is printed is what the page says."""
+"""docs/guide/tutorial.md is walked: every piece of Python in order, every command, and what is printed is what the page says."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.stores import memory
+from holdfast.stores.memory import store as memory
 from holdfast_coordinator.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
-PAGE = Path(__file__).parents[2] / "docs" / "tutorial.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "tutorial.md"
 INSTALL = "pip install '.[server,ledger,redis,postgres]'\n"
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 POSTGRES = "postgresql+psycopg://app@localhost/app"

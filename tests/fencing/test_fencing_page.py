@@ -1,4 +1,4 @@
-"""docs/fencing.md is run: every block of Python, in order, and what it prints is what the page says."""
+"""docs/guide/fencing.md is run: every block of Python, in order, and what it prints is what the page says."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.stores import memory
+from holdfast.stores.memory import store as memory
 
-PAGE = Path(__file__).parents[2] / "docs" / "fencing.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "fencing.md"
 ADDRESS = "postgresql://localhost/payments"
 
 

@@ -40,7 +40,7 @@ from holdfast_coordinator.node.types import (
     StorageStatus,
     Unknown,
 )
-from holdfast_coordinator.raft.snapshots import Header, describe, encode_header
+from holdfast_coordinator.raft.snapshot.snapshots import Header, describe, encode_header
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence

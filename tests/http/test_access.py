@@ -10,7 +10,8 @@ import pytest
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.stream_wire import STREAM_PATH
 from holdfast_coordinator.access import EVERYBODY, Right
-from holdfast_coordinator.http import create_app, rights
+from holdfast_coordinator.http import create_app
+from holdfast_coordinator.http.auth import rights
 
 from .access import EVERYTHING, access_of, bearer, grant, identity
 from .openapi import DOCUMENT

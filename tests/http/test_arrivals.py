@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from holdfast.protocol import stream_wire
-from holdfast_coordinator.http import connections
-from holdfast_coordinator.http.arrivals import SMALL_FRAME_BYTES, Arrivals
+from holdfast_coordinator.http.server import connections
+from holdfast_coordinator.http.stream.arrivals import SMALL_FRAME_BYTES, Arrivals
 
 BINARY, TEXT, PING, CONTINUED, NOT_THE_LAST = 0x82, 0x81, 0x89, 0x80, 0x02
 LENGTHS = (0, 1, 2, 3, 40, 125, 126, 127, 128, 133, 300, SMALL_FRAME_BYTES, 5_000, 70_000)

@@ -11,7 +11,8 @@ from structlog.testing import capture_logs
 
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Limits
-from holdfast_coordinator.http import connections, stream_frames
+from holdfast_coordinator.http.server import connections
+from holdfast_coordinator.http.stream import frames as stream_frames
 
 from .access import EVERYTHING, access_of, bearer, grant, identity
 from .openapi import validator

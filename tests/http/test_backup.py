@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.table import Machine, Refused
 from holdfast_coordinator.node.types import AdminRefused
-from holdfast_coordinator.raft import snapshots
+from holdfast_coordinator.raft.snapshot import snapshots
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -296,7 +296,7 @@ async def test_the_hash_of_the_state_is_shown_when_asked_for(caller, node):
 
 
 async def test_a_state_too_large_to_hash_between_two_heartbeats_is_refused(caller, monkeypatch):
-    monkeypatch.setattr("holdfast_coordinator.http.cluster.STATE_HASH_ITEMS_MAX", 0)
+    monkeypatch.setattr("holdfast_coordinator.http.routes.cluster.STATE_HASH_ITEMS_MAX", 0)
     await caller.post("/v1/sessions", {"ttl_ms": 10_000})
     refused = await caller.get("/v1/cluster", state_hash="true")
     assert (refused.status, refused.code) == (429, "limit_reached")

@@ -19,8 +19,8 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.limits import TRAIL_BLOCK_RECORDS
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
-from holdfast_coordinator.http.streams import TCP_USER_TIMEOUT, Patience
-from holdfast_coordinator.http.watchers import WOKEN_TOGETHER, Watchers
+from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, Patience
+from holdfast_coordinator.http.stream.watchers import WOKEN_TOGETHER, Watchers
 
 from .openapi import validator
 
@@ -304,7 +304,7 @@ async def test_many_watchers_are_all_woken_although_a_turn_of_the_loop_wakes_onl
     serve, node, monkeypatch
 ):
     """Each has both events, however many groups they are woken in."""
-    monkeypatch.setattr("holdfast_coordinator.http.watchers.WOKEN_TOGETHER", 10)
+    monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WOKEN_TOGETHER", 10)
     caller = await serve(node)
     async with contextlib.AsyncExitStack() as streams:
         watches = [await streams.enter_async_context(watching(caller)) for _ in range(25)]
@@ -491,7 +491,7 @@ async def test_a_fault_of_ours_ends_the_stream_in_the_middle_and_is_logged(
     def broken(*_: object) -> None:
         raise KeyError(text)
 
-    monkeypatch.setattr("holdfast_coordinator.http.events.events_under", broken)
+    monkeypatch.setattr("holdfast_coordinator.http.routes.events.events_under", broken)
     async with watching(caller) as watch:
         await watch.next()
         with structlog.testing.capture_logs() as logs:

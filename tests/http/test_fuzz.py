@@ -22,7 +22,9 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.table.codec import decode_operation, encode_operation
 from holdfast_coordinator.config import HttpLimits
-from holdfast_coordinator.http import callers, calls, refusals
+from holdfast_coordinator.http.auth import authentication as callers
+from holdfast_coordinator.http.routes import calls
+from holdfast_coordinator.http.server import problem_responses as refusals
 
 from .access import access_of, identity
 

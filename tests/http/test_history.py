@@ -14,8 +14,8 @@ from holdfast.protocol.export import export
 from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS
 from holdfast.table.limits import TRAIL_BLOCK_RECORDS
-from holdfast_coordinator.http import history
-from holdfast_coordinator.http.turns import Turns
+from holdfast_coordinator.http.routes import history
+from holdfast_coordinator.http.server.time_slices import Turns
 
 from .openapi import validator
 

@@ -1,4 +1,4 @@
-"""The `once` section of docs/http.md shows what a node responds."""
+"""The `once` section of docs/guide/http.md shows what a node responds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "http.md").read_text()
 
 
 def shown_part(response: Any, shown: Any) -> Any:

@@ -8,7 +8,7 @@ import pytest
 
 import holdfast
 from holdfast.fencing import MemoryGuard, Stale
-from holdfast_coordinator.http.late_writes import KEPT_MAX, SHOWN_MAX
+from holdfast_coordinator.http.routes.late_writes import KEPT_MAX, SHOWN_MAX
 
 from .access import access_of, bearer, grant, identity
 

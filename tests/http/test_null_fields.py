@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.protocol import bodies
 from holdfast.protocol.problems import Problem
-from holdfast_coordinator.http import stream_frames
+from holdfast_coordinator.http.stream import frames as stream_frames
 
 BODY_STRUCTS = [
     each

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.table import Limits, Machine
-from holdfast_coordinator.http import ownership
+from holdfast_coordinator.http.auth import ownership
 
 from .access import EVERYTHING, access_of, bearer, credential, grant, identity
 

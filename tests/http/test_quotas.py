@@ -10,7 +10,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import Limits, Quota
 from holdfast_coordinator.config import Rate
 from holdfast_coordinator.http import Metrics
-from holdfast_coordinator.http.rates import Rates
+from holdfast_coordinator.http.server.rate_limits import Rates
 
 ALICE = "alice-0123456789abcdef"
 

@@ -1,4 +1,4 @@
-"""The stream as a client of another kind would use it: a WebSocket, msgpack, and the numbers of docs/stream.md."""
+"""The stream as a client of another kind would use it: a WebSocket, msgpack, and the numbers of docs/reference/stream.md."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from holdfast.connection import stream_frames
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table.outcomes import Withdrawn
 from holdfast_coordinator.config import Rate
-from holdfast_coordinator.http import Metrics, stream, stream_connection
-from holdfast_coordinator.http.streams import Patience
+from holdfast_coordinator.http import Metrics
+from holdfast_coordinator.http.server.chunked_response import Patience
+from holdfast_coordinator.http.stream import connection as stream_connection
+from holdfast_coordinator.http.stream import endpoint as stream
 from holdfast_coordinator.node.types import Unknown
 
 if TYPE_CHECKING:

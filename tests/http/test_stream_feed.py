@@ -12,8 +12,8 @@ import holdfast
 from holdfast.connection.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Acquire, Machine, OpenSession, Release
-from holdfast_coordinator.http import stream_frames
-from holdfast_coordinator.http.streams import Patience
+from holdfast_coordinator.http.server.chunked_response import Patience
+from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""The bytes of docs/stream.md are what a node takes and says."""
+"""The bytes of docs/reference/stream.md are what a node takes and says."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ import msgpack
 
 from holdfast.protocol import stream_wire as numbers
 from holdfast.wire import Code
-from holdfast_coordinator.http import stream, stream_connection, stream_frames
+from holdfast_coordinator.http.stream import connection as stream_connection
+from holdfast_coordinator.http.stream import endpoint as stream
+from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = (Path(__file__).parents[2] / "docs" / "stream.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "stream.md").read_text()
 PROSE = " ".join(PAGE.split())
 """The page as one line, so that its line breaks do not matter."""
 

@@ -10,7 +10,7 @@ from holdfast import wire
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.table.operations import Acquire, Release
-from holdfast_coordinator.http import stream_frames as frames
+from holdfast_coordinator.http.stream import frames
 
 SESSION = "s" * 32
 NUMBERS = st.sampled_from([-1, 0, 1, 77, wire.INTEGER_MAX, wire.INTEGER_MAX + 1])

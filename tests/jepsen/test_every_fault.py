@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast_coordinator.node import batcher
-from holdfast_coordinator.raft import messages, snapshot_transfer
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_jepsen.faults.plan import KINDS
 from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.sim.rng import Rng

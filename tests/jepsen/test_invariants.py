@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.memory_disk import MemoryFile
-from holdfast_coordinator.raft.messages import ENTRY_ADMIT, ENTRY_NO_OP, ENTRY_OWN
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_NO_OP, ENTRY_OWN
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
 from holdfast_jepsen.checker.raft_invariants import RaftInvariants, _Log
 from holdfast_jepsen.faults.plan import Fault
 from holdfast_jepsen.sim.run import Outcome, Variant, run

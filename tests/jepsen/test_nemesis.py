@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Step
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
 from holdfast_jepsen.faults import plan
 from holdfast_jepsen.faults.nemesis import Nemesis
 from holdfast_jepsen.faults.plan import Fault

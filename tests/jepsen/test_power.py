@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.raft.disk import Directory, replace_file
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
+from holdfast_coordinator.raft.storage.disk import Directory, replace_file
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 from holdfast_jepsen.live import power
 from holdfast_jepsen.live.power import VolatileDisk, unsynced
 

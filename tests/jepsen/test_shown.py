@@ -13,7 +13,7 @@ from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast.table import top as product_top
 from holdfast.table import views as product_views
 from holdfast.table.scanning import IN_USE, Scan
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.transport.peer_network import Network
 from holdfast_jepsen.checker import shown
 from holdfast_jepsen.sim import run as runs
 from holdfast_jepsen.workloads.promises import Promises

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft.messages import ENTRY_OWN, Append, Vote
+from holdfast_coordinator.raft.core.messages import ENTRY_OWN, Append, Vote
 from holdfast_jepsen.sim import wire
 from holdfast_jepsen.sim.rng import Rng
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast_coordinator.node.collector import Collector
+from holdfast_coordinator.node.gc_tuning import Collector
 
 
 class Cycle:

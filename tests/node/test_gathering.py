@@ -10,8 +10,8 @@ import pytest
 from holdfast.table import decode_entry, encode_operation
 from holdfast.table.operations import Barrier, Origin
 from holdfast.table.outcomes import Outcome, Passed, Queued, Renewed
+from holdfast_coordinator.node.batch_delay import ANSWERED_MIN, BACK_WITHIN_NS, ENOUGH, Gathering
 from holdfast_coordinator.node.batcher import Batcher
-from holdfast_coordinator.node.gathering import ANSWERED_MIN, BACK_WITHIN_NS, ENOUGH, Gathering
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,7 +35,7 @@ class Leader:
 @pytest.fixture
 async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     """Whose callers may take their time."""
-    monkeypatch.setattr("holdfast_coordinator.node.gathering.BACK_WITHIN_NS", AN_HOUR_NS)
+    monkeypatch.setattr("holdfast_coordinator.node.batch_delay.BACK_WITHIN_NS", AN_HOUR_NS)
     return Leader()
 
 

@@ -17,7 +17,7 @@ from holdfast_coordinator.config import ConfigError, load
 from holdfast_coordinator.logs import LogFile, chosen_format, configure
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.readiness import ReadinessLog, sentence, why_not_ready
-from holdfast_coordinator.raft.scripted import ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -147,7 +147,7 @@ def test_the_page_for_operators_lists_every_event() -> None:
         if "demo" not in file.parts
         for level, event in call.findall(file.read_text())
     }
-    page = (root / "docs" / "operators.md").read_text().partition("## The log")[2]
+    page = (root / "docs" / "operations" / "operators.md").read_text().partition("## The log")[2]
     assert set(re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE)) == logged
 
 

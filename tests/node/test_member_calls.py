@@ -10,9 +10,9 @@ from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST, MEMBERS_CHANGE
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.types import AdminRefused
-from holdfast_coordinator.raft.configuration import Member
+from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import Host
-from holdfast_coordinator.raft.scripted import ScriptedEngine, ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
 PAIR = ("n1", "n2")
 

@@ -32,8 +32,8 @@ from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
 from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS
 from holdfast_coordinator.node.types import AdminRefused, Moved, Unknown
 from holdfast_coordinator.raft import EngineFailure
-from holdfast_coordinator.raft.configuration import Member
-from holdfast_coordinator.raft.scripted import ScriptedLog
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 
 SESSION = "s" * 32
 WALL_MS = 1_700_000_000_000

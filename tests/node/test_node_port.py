@@ -24,7 +24,7 @@ from holdfast_coordinator.node.admission import IN_FLIGHT_AT_ONCE
 from holdfast_coordinator.node.forwarding import RENEWALS_GATHERED_MS
 from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX
 from holdfast_coordinator.node.types import Submission, Unknown
-from holdfast_coordinator.raft.scripted import ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from scripted_nodes import scripted_node
 
 SESSION = "s" * 32

@@ -17,8 +17,8 @@ from holdfast.runtime import boot_clock
 from holdfast_coordinator import descriptors, server
 from holdfast_coordinator.config import Address, HttpLimits, NodeConfig
 from holdfast_coordinator.raft import engine
-from holdfast_coordinator.raft.disk import OsDisk
-from holdfast_coordinator.reach import only_here
+from holdfast_coordinator.raft.storage.disk import OsDisk
+from holdfast_coordinator.reachability import only_here
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,10 +8,10 @@ from pathlib import Path
 from raft_schedules import through_the_codec
 from recording_host import RecordingHost
 
-from holdfast_coordinator.raft.inmem import Cluster, MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
-from holdfast_coordinator.raft.peers import ACCEPTED, PeerBook
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerBook
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 NAMES = ("n1", "n2", "n3")
 WHERE = Path("/data")

@@ -10,10 +10,10 @@ import msgpack
 from recording_host import RecordingHost
 from stock_pysyncobj import StockNode
 
-from holdfast_coordinator.raft.inmem import Cluster, MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.messages import ENTRY_OWN, Append, Message, decode, encode
-from holdfast_coordinator.raft.peers import PeerBook
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import ENTRY_OWN, Append, Message, decode, encode
+from holdfast_coordinator.raft.membership.peers import PeerBook
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def through_the_codec(message: Message) -> Message:

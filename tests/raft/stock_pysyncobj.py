@@ -11,8 +11,8 @@ import pysyncobj.syncobj as library
 from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.transport import Transport
 
-from holdfast_coordinator.raft.inmem import MemoryJournal
-from holdfast_coordinator.raft.library import Peer
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal
 
 
 class _Wire(Transport):  # type: ignore[misc]

@@ -10,8 +10,8 @@ import pytest
 from raft_schedules import Shielded
 from stock_pysyncobj import StockNode
 
-from holdfast_coordinator.raft.inmem import Cluster, MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.messages import Append, VoteRequest
+from holdfast_coordinator.raft.core.messages import Append, VoteRequest
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def test_three_nodes_elect_a_leader_and_apply_the_same() -> None:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.raft.configuration import (
+from holdfast_coordinator.raft.membership.configuration import (
     ADDRESS_BYTES_MAX,
     MEMBERS_MAX,
     NAME_BYTES_MAX,

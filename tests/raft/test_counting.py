@@ -8,9 +8,14 @@ from pathlib import Path
 from gated_cluster import Gated, directory_id
 from test_membership import Changing
 
-from holdfast_coordinator.raft.configuration import Configuration, Member
-from holdfast_coordinator.raft.messages import Ack
-from holdfast_coordinator.raft.peers import ANOTHER_DIRECTORY, MEMBER, Introduction, Known
+from holdfast_coordinator.raft.core.messages import Ack
+from holdfast_coordinator.raft.membership.configuration import Configuration, Member
+from holdfast_coordinator.raft.membership.peers import (
+    ANOTHER_DIRECTORY,
+    MEMBER,
+    Introduction,
+    Known,
+)
 
 sys.path.append(str(Path(__file__).parents[1] / "raft_snapshots"))
 from snapshot_lives import Nodes

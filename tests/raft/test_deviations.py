@@ -19,10 +19,8 @@ from raft_schedules import Shielded, append, kernel, last_index, say, stock, sto
 from recording_host import RecordingHost
 from stock_pysyncobj import StockNode
 
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.inmem import MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.messages import (
     ENTRY_OWN,
     Ack,
     Append,
@@ -32,7 +30,9 @@ from holdfast_coordinator.raft.messages import (
     VoteRequest,
     decode,
 )
-from holdfast_coordinator.raft.replication import COMMIT_TOLD_WITHIN_SECONDS
+from holdfast_coordinator.raft.core.replication import COMMIT_TOLD_WITHIN_SECONDS
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 FOUR = ("n2", "n3", "n4", "n5")
 TWO = ("n2", "n3")

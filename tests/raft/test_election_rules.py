@@ -6,12 +6,12 @@ import pytest
 from one_node import HEARTBEAT, JUST, LONGEST, SHORTEST, Node, follower, leader
 from raft_schedules import append, own
 
-from holdfast_coordinator.raft.election import (
+from holdfast_coordinator.raft.core.election import (
     EARLY_ELECTION_PARTS,
     EARLY_RETRY_PARTS,
     LEADER_LEASE_PART,
 )
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     Ack,
     Append,
     PreVote,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from raft_schedules import Shielded, append, kernel, say
 
-from holdfast_coordinator.raft.inmem import VirtualClock
-from holdfast_coordinator.raft.messages import Append, TimeoutNow, VoteRequest
+from holdfast_coordinator.raft.core.messages import Append, TimeoutNow, VoteRequest
+from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 
 LATENCY = 0.001
 

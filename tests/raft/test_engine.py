@@ -18,14 +18,15 @@ from raft_schedules import kernel
 from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft import Engine, EngineConfig, EngineFailure, library
-from holdfast_coordinator.raft.configuration import Member
+from holdfast_coordinator.raft import Engine, EngineConfig, EngineFailure
+from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_coordinator.raft.errors import AdminRefused, JournalError
-from holdfast_coordinator.raft.inmem import VirtualClock
-from holdfast_coordinator.raft.messages import Append
-from holdfast_coordinator.raft.peer_connection import SEND_BUFFER_HIGH_BYTES
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
+from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 
 class NoisyHost(RecordingHost):

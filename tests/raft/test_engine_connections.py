@@ -13,11 +13,11 @@ from test_engine import Nodes, three  # noqa: F401 - a fixture
 from test_transport import Ears
 
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft import library
-from holdfast_coordinator.raft.inmem import VirtualClock
-from holdfast_coordinator.raft.peer_connection import TransportConfig
-from holdfast_coordinator.raft.peers import NEW_DIRECTORY, Introduction, Verdict
-from holdfast_coordinator.raft.transport import (
+from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, Introduction, Verdict
+from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
+from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
+from holdfast_coordinator.raft.transport.peer_network import (
     REDIAL_SECONDS,
     REFUSED_REDIAL_SECONDS,
     Network,

@@ -1,4 +1,4 @@
-"""docs/engine.md is complete and true as far as a test can tell; and two deviations that are impossible here."""
+"""docs/internals/engine.md is complete and true as far as a test can tell; and two deviations that are impossible here."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from pysyncobj.poller import createPoller
 from pysyncobj.transport import Transport
 from raft_schedules import Shielded, kernel
 
+from holdfast_coordinator.raft.core.message_filter import next_index_after_reset
+from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.inmem import VirtualClock
-from holdfast_coordinator.raft.messages import Ack, Append
-from holdfast_coordinator.raft.shield import next_index_after_reset
+from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "engine.md").read_text()
+PAGE = (ROOT / "docs" / "internals" / "engine.md").read_text()
 RAFT = ROOT / "coordinator" / "holdfast_coordinator" / "raft"
 SECTIONS = {
     int(number): text

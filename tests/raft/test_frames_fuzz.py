@@ -20,12 +20,12 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from holdfast_coordinator.raft import frames, peer_connection
-from holdfast_coordinator.raft import messages as schema
-from holdfast_coordinator.raft import transport as wire
-from holdfast_coordinator.raft.configuration import Configuration, Member
-from holdfast_coordinator.raft.messages import Message, MessageError, decode, encode
-from holdfast_coordinator.raft.peers import VERDICTS
+from holdfast_coordinator.raft.core import messages as schema
+from holdfast_coordinator.raft.core.messages import Message, MessageError, decode, encode
+from holdfast_coordinator.raft.membership.configuration import Configuration, Member
+from holdfast_coordinator.raft.membership.peers import VERDICTS
+from holdfast_coordinator.raft.transport import frames, peer_connection
+from holdfast_coordinator.raft.transport import peer_network as wire
 
 ENTRY_BYTES_MAX = 1000
 CPU_SECONDS_MAX = 1.0

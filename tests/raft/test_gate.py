@@ -13,8 +13,8 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig
-from holdfast_coordinator.raft.datadir import LIMITS_NAME
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
+from holdfast_coordinator.raft.storage.datadir import LIMITS_NAME
 
 NAMES = ("n1", "n2", "n3")
 

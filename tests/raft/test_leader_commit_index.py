@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raft_schedules import Shielded
 
-from holdfast_coordinator.raft.messages import Append
+from holdfast_coordinator.raft.core.messages import Append
 
 
 def settled() -> tuple[Shielded, str, str]:

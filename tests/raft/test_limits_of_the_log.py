@@ -8,8 +8,8 @@ import pytest
 
 from holdfast.table import Limits, Quota
 from holdfast.table.limits import digest
-from holdfast_coordinator.raft.datadir import DataDirectory, check_limits
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,10 +11,8 @@ from raft_schedules import kernel, say
 from recording_host import RecordingHost
 from stock_pysyncobj import StockNode
 
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.inmem import Cluster, MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import (
     Ack,
     Append,
     PreVote,
@@ -24,7 +22,8 @@ from holdfast_coordinator.raft.messages import (
     VoteRequest,
     admission_command,
 )
-from holdfast_coordinator.raft.peers import (
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
     ANOTHER_DIRECTORY,
     FOUNDER,
@@ -38,6 +37,7 @@ from holdfast_coordinator.raft.peers import (
     Verdict,
     is_founded,
 )
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def schedule(cluster: Gated) -> tuple[str, str, str]:
@@ -387,7 +387,7 @@ class TestThePeerBook:
         self, tmp_path: Path
     ) -> None:
         """That is how `holdfast up` knows whether to found a cluster."""
-        from holdfast_coordinator.raft.disk import OsDisk
+        from holdfast_coordinator.raft.storage.disk import OsDisk
 
         assert not is_founded(tmp_path / "n1")
         files = OsDisk().directory(tmp_path / "n1")

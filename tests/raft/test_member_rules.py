@@ -8,10 +8,10 @@ from one_node import HEARTBEAT, JUST, SHORTEST, Node
 from test_membership import Changing
 from test_replication_rules import acknowledge, established, propose
 
-from holdfast_coordinator.raft.configuration import Configuration, Member
+from holdfast_coordinator.raft.core.messages import Members
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.messages import Members
-from holdfast_coordinator.raft.peers import FOUNDER, MEMBER, Introduction, Known, Verdict
+from holdfast_coordinator.raft.membership.configuration import Configuration, Member
+from holdfast_coordinator.raft.membership.peers import FOUNDER, MEMBER, Introduction, Known, Verdict
 
 N4 = Member("n4", ("there", 4), "http://there:4")
 

@@ -8,12 +8,12 @@ import pytest
 from gated_cluster import NAMES, WHERE, Gated, Place
 from recording_host import RecordingHost
 
-from holdfast_coordinator.raft.configuration import Member
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import members_command
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.inmem import MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.messages import members_command
-from holdfast_coordinator.raft.peers import PEERS_NAME, Verdict
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.peers import PEERS_NAME, Verdict
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 
 def place_of(name: str) -> Member:

@@ -7,8 +7,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from holdfast_coordinator.raft.configuration import MEMBERS_MAX, NUMBER_MAX, Configuration, Member
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     ADMISSIONS_MAX,
     DIGEST_BYTES,
     ENTRIES_PER_APPEND_MAX,
@@ -44,6 +43,12 @@ from holdfast_coordinator.raft.messages import (
     encode,
     members_command,
     parse_admission,
+)
+from holdfast_coordinator.raft.membership.configuration import (
+    MEMBERS_MAX,
+    NUMBER_MAX,
+    Configuration,
+    Member,
 )
 
 LAST = NUMBER_MAX - 1

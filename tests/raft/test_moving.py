@@ -8,13 +8,13 @@ import random
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft.peer_connection import TransportConfig
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast_coordinator.raft.messages import Message
+    from holdfast_coordinator.raft.core.messages import Message
 
 
 class Ears:

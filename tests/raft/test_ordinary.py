@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from raft_schedules import Shielded, append, kernel, say
 from test_deviations import ack, lead
 
-from holdfast_coordinator.raft.inmem import MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.messages import Ack, Append
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.ordinary import Ordinary
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 SEEDS = 45
 STEPS = 100

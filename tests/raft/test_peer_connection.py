@@ -10,9 +10,9 @@ from typing import Any, cast
 import pytest
 from test_transport import Ears, network
 
-from holdfast_coordinator.raft.frames import CODE_BYTES, LENGTH_BYTES
-from holdfast_coordinator.raft.messages import TermNotice
-from holdfast_coordinator.raft.peer_connection import (
+from holdfast_coordinator.raft.core.messages import TermNotice
+from holdfast_coordinator.raft.transport.frames import CODE_BYTES, LENGTH_BYTES
+from holdfast_coordinator.raft.transport.peer_connection import (
     HANDSHAKE_SECONDS,
     PING_SECONDS,
     SEND_BUFFER_HIGH_BYTES,
@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.peer_connection import (
     SILENCE_SECONDS,
     PeerConnection,
 )
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 PORTS = (1, 2)
 JUST = 2**-10

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft.rejections import TOLD_AGAIN_SECONDS, Rejections
+from holdfast_coordinator.raft.transport.rejections import TOLD_AGAIN_SECONDS, Rejections
 
 
 class Told:

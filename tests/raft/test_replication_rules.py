@@ -9,12 +9,11 @@ import pytest
 from one_node import HEARTBEAT, JUST, LONGEST, SHORTEST, Node, follower, leader
 from raft_schedules import append, own
 
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.leadership_transfer import (
+from holdfast_coordinator.raft.core.leadership_transfer import (
     TRANSFER_REPEAT_SECONDS,
     TRANSFER_SECONDS,
 )
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     Ack,
     Append,
     Message,
@@ -23,7 +22,8 @@ from holdfast_coordinator.raft.messages import (
     TermNotice,
     TimeoutNow,
 )
-from holdfast_coordinator.raft.replication import REPLICATION_BYTES_PER_TICK
+from holdfast_coordinator.raft.core.replication import REPLICATION_BYTES_PER_TICK
+from holdfast_coordinator.raft.errors import EngineFailure
 
 
 def appends(said: list[tuple[str, Message]]) -> dict[str, Append]:

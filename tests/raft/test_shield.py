@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.messages import Ack, Append
-from holdfast_coordinator.raft.shield import (
+from holdfast_coordinator.raft.core.message_filter import (
     Fresh,
     Gap,
     Present,
@@ -14,6 +12,8 @@ from holdfast_coordinator.raft.shield import (
     next_index_after_reset,
     normalise,
 )
+from holdfast_coordinator.raft.core.messages import Ack, Append
+from holdfast_coordinator.raft.errors import EngineFailure
 
 
 def log(first: int, *terms: int) -> list[tuple[bytes, int, int]]:

@@ -1,6 +1,6 @@
 """The unmodified library where it meets the application: versions, methods, callbacks, members, its lock manager, its clock.
 
-Ours runs the same schedule beside it, wherever it has the thing at all. The numbers are those of docs/engine.md.
+Ours runs the same schedule beside it, wherever it has the thing at all. The numbers are those of docs/internals/engine.md.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from test_deviations import lead, lead_stock
 from test_stock_elections import Three
 
 from holdfast.table import Acquire, Entry, Granted, Machine, Origin, Refused
+from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, check_command
 from holdfast_coordinator.raft.engine import boot_clock
-from holdfast_coordinator.raft.inmem import MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.messages import MessageError, PreVote, Vote, check_command
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 TWO = ("n2", "n3")
 REGULAR, NO_OP, MEMBERSHIP, VERSION = (bytes([kind]) for kind in range(4))

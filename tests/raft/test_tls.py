@@ -18,11 +18,11 @@ from tls_files import FAR_AHEAD, LONG_AGO, Authority
 
 from holdfast_coordinator.config import certificates
 from holdfast_coordinator.config.certificates import CertificateFiles, Certificates, Contexts
-from holdfast_coordinator.raft import frames, peer_connection, rejections, tls
-from holdfast_coordinator.raft import transport as wire
-from holdfast_coordinator.raft.messages import TermNotice
-from holdfast_coordinator.raft.peer_connection import TransportConfig
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.core.messages import TermNotice
+from holdfast_coordinator.raft.transport import frames, peer_connection, rejections, tls
+from holdfast_coordinator.raft.transport import peer_network as wire
+from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 
 @pytest.fixture

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft import frames, peer_connection
-from holdfast_coordinator.raft import transport as wire
-from holdfast_coordinator.raft.messages import Append, Message, TermNotice
-from holdfast_coordinator.raft.peer_connection import FRAME_TARGET_BYTES, TransportConfig
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.core.messages import Append, Message, TermNotice
+from holdfast_coordinator.raft.transport import frames, peer_connection
+from holdfast_coordinator.raft.transport import peer_network as wire
+from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYTES, TransportConfig
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 
 @dataclass

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PATH = Path("/data/n1")
 SEGMENT_BYTES = 400  # a handful of small entries fill a segment

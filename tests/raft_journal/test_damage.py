@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft import segments
 from holdfast_coordinator.raft.errors import JournalError
+from holdfast_coordinator.raft.storage import segments
 
 SEGMENT = "journal-00000001.segment"
 

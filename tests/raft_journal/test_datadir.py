@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_coordinator.raft.datadir import DataDirectory
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PATH = Path("/data/n1")
 

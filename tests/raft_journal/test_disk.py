@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast_coordinator.raft.disk import FREED_BYTES, OsDirectory
+from holdfast_coordinator.raft.storage.disk import FREED_BYTES, OsDirectory
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,10 +7,10 @@ import os
 
 import pytest
 
-from holdfast_coordinator.raft.datadir import DataDirectory
 from holdfast_coordinator.raft.errors import EngineFailure, JournalError
-from holdfast_coordinator.raft.journal import COMMAND_BYTES_MAX, Journal
-from holdfast_coordinator.raft.vote import VOTE_NAME
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import COMMAND_BYTES_MAX, Journal
+from holdfast_coordinator.raft.storage.vote import VOTE_NAME
 
 
 def test_it_reads_like_a_list_of_tuples(store) -> None:

@@ -10,10 +10,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from holdfast_coordinator.raft.datadir import DataDirectory
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Write
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Write
 
 PATH = Path("/data/n1")
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.disk import (
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.disk import (
     LARGE_BYTES,
     TEMPORARY_SUFFIX,
     Locked,
@@ -22,9 +23,8 @@ from holdfast_coordinator.raft.disk import (
     read_file,
     replace_file,
 )
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.vote import VOTE_NAME
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.vote import VOTE_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

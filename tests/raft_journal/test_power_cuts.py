@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.raft.journal import Journal
+    from holdfast_coordinator.raft.storage.journal import Journal
 
     State = tuple[tuple[tuple[bytes, int, int], ...], tuple[int, str | None]]
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast_coordinator.raft.datadir import BOOT_NAME, IDENTITY_NAME, DataDirectory
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.journal_reader import Missing, read_committed
-from holdfast_coordinator.raft.offline import inspect
+from holdfast_coordinator.raft.storage.datadir import BOOT_NAME, IDENTITY_NAME, DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.journal_reader import Missing, read_committed
+from holdfast_coordinator.raft.storage.verification import inspect
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,9 +13,9 @@ from pathlib import Path
 import pysyncobj.journal
 import pytest
 
-from holdfast_coordinator.raft.datadir import DataDirectory
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.journal import Journal
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
 
 # The library opens its vote file and never closes it.
 pytestmark = [

@@ -11,15 +11,15 @@ from typing import Any
 
 import msgpack
 
-from holdfast_coordinator.raft.compaction import CompactionConfig, cut_journal
-from holdfast_coordinator.raft.compactor import Job, compact
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.inmem import Cluster, VirtualClock
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
-from holdfast_coordinator.raft.messages import Message, decode, encode
-from holdfast_coordinator.raft.snapshots import SnapshotInfo, SnapshotStore
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import Message, decode, encode
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, cut_journal
+from holdfast_coordinator.raft.snapshot.compactor import Job, compact
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PATH = Path("/data/node")
 CLUSTER = "c"

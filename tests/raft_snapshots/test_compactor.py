@@ -17,18 +17,23 @@ from snapshot_lives import Life, ListHost, MemoryDisk, Nodes, replayer
 from holdfast.table import Limits, Machine, encode_entry
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast_coordinator.node import compaction as machine_compaction
-from holdfast_coordinator.raft.compaction import CompactionConfig, Compactor, is_due, tail_start
-from holdfast_coordinator.raft.compactor import EXIT_ABANDONED, Job, compact
-from holdfast_coordinator.raft.datadir import DataDirectory
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import admission_command
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.inmem import VirtualClock
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.journal_reader import Missing, read_committed
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.memory_disk import Step
-from holdfast_coordinator.raft.messages import admission_command
-from holdfast_coordinator.raft.snapshot_transfer import SnapshotReceiver
-from holdfast_coordinator.raft.snapshots import SnapshotInfo, SnapshotStore, describe
+from holdfast_coordinator.raft.snapshot.compaction import (
+    CompactionConfig,
+    Compactor,
+    is_due,
+    tail_start,
+)
+from holdfast_coordinator.raft.snapshot.compactor import EXIT_ABANDONED, Job, compact
+from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore, describe
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.journal_reader import Missing, read_committed
+from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
+from holdfast_coordinator.raft.testing.memory_disk import Step
 
 OWN = b"\x10"
 

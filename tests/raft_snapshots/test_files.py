@@ -10,9 +10,8 @@ import pytest
 from snapshot_lives import PATH, MemoryDisk
 
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.memory_disk import MemoryDirectory, Step
-from holdfast_coordinator.raft.snapshot_transfer import SnapshotReceiver
-from holdfast_coordinator.raft.snapshots import (
+from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
+from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     MAGIC,
     Header,
@@ -27,6 +26,7 @@ from holdfast_coordinator.raft.snapshots import (
     inspect,
     write_snapshot,
 )
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDirectory, Step
 
 PAYLOAD = b"the state after entry 12"
 

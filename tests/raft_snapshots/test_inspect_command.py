@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from holdfast.cli.app import command
 from holdfast.table import Limits, Machine
 from holdfast.table.operations import Acquire, Entry, Origin
-from holdfast_coordinator.raft.disk import OsDirectory
-from holdfast_coordinator.raft.snapshots import file_name, write_snapshot
+from holdfast_coordinator.raft.snapshot.snapshots import file_name, write_snapshot
+from holdfast_coordinator.raft.storage.disk import OsDirectory
 
 
 @pytest.fixture

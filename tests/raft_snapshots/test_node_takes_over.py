@@ -11,7 +11,7 @@ from holdfast.table.operations import Acquire, OpenSession, Operation, Release
 from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.types import Unknown
-from holdfast_coordinator.raft.scripted import ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from scripted_nodes import scripted_node
 
 SESSION = "s" * 32

@@ -13,10 +13,10 @@ import pytest
 from holdfast.table import Limits, Machine, check_invariants
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft.compactor import Job, compact
-from holdfast_coordinator.raft.datadir import DataDirectory
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.snapshots import HEADER_BYTES, index_of
+from holdfast_coordinator.raft.snapshot.compactor import Job, compact
+from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, index_of
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 

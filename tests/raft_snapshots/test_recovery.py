@@ -9,11 +9,16 @@ from __future__ import annotations
 import pytest
 from snapshot_lives import PATH, Life, replayer
 
-from holdfast_coordinator.raft.compactor import compact
+from holdfast_coordinator.raft.core.messages import (
+    Ack,
+    Append,
+    Message,
+    SnapshotChunk,
+    SnapshotOffer,
+)
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Step
-from holdfast_coordinator.raft.messages import Ack, Append, Message, SnapshotChunk, SnapshotOffer
-from holdfast_coordinator.raft.snapshots import (
+from holdfast_coordinator.raft.snapshot.compactor import compact
+from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     Header,
     decode_header,
@@ -21,6 +26,7 @@ from holdfast_coordinator.raft.snapshots import (
     encode_header,
     file_name,
 )
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
 
 WORDS = [b"%d" % number * 20 for number in range(12)]
 

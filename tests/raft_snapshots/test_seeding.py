@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from snapshot_lives import ListHost, through_the_codec
 
-from holdfast_coordinator.raft.datadir import DataDirectory
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.inmem import Cluster, VirtualClock
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Step
-from holdfast_coordinator.raft.peers import ACCEPTED, OTHER_LIMITS, PeerBook
-from holdfast_coordinator.raft.seeding import Seed, seed_all
-from holdfast_coordinator.raft.snapshots import SnapshotStore
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, OTHER_LIMITS, PeerBook
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.seeding import Seed, seed_all
+from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
 
 NEW = "c#1"
 STATE = [[7, 3, "old"]]

@@ -9,10 +9,7 @@ from dataclasses import replace
 import pytest
 from snapshot_lives import Life, Nodes, through_the_codec
 
-from holdfast_coordinator.raft import compaction, snapshot_transfer
-from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.memory_disk import MemoryDisk
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     Ack,
     Append,
     Message,
@@ -20,7 +17,10 @@ from holdfast_coordinator.raft.messages import (
     SnapshotChunk,
     SnapshotOffer,
 )
-from holdfast_coordinator.raft.snapshots import describe
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.snapshot import compaction, snapshot_transfer
+from holdfast_coordinator.raft.snapshot.snapshots import describe
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PIECE = 64
 

@@ -8,16 +8,15 @@ from pathlib import Path
 import pytest
 from snapshot_lives import PATH, MemoryDisk
 
-from holdfast_coordinator.raft import snapshot_transfer
-from holdfast_coordinator.raft.disk import OsDirectory
+from holdfast_coordinator.raft.core.messages import SnapshotAnswer, SnapshotOffer
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.messages import SnapshotAnswer, SnapshotOffer
-from holdfast_coordinator.raft.snapshot_transfer import (
+from holdfast_coordinator.raft.snapshot import snapshot_transfer
+from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
     WINDOW_CHUNKS,
     SnapshotReceiver,
     SnapshotSender,
 )
-from holdfast_coordinator.raft.snapshots import (
+from holdfast_coordinator.raft.snapshot.snapshots import (
     SYNC_BYTES,
     SnapshotFileError,
     SnapshotInfo,
@@ -26,6 +25,7 @@ from holdfast_coordinator.raft.snapshots import (
     file_name,
     write_snapshot,
 )
+from holdfast_coordinator.raft.storage.disk import OsDirectory
 
 CHUNK = 10
 PAYLOAD = bytes(range(75))

@@ -14,11 +14,11 @@ import pytest
 from holdfast.table import Barrier, Entry, Limits, Machine, Operation, Origin, Outcome
 from holdfast.table.levels import HIGHEST
 from holdfast_coordinator.http import Metrics
-from holdfast_coordinator.http.rates import Rates
+from holdfast_coordinator.http.server.rate_limits import Rates
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_coordinator.node.applied_table import HalfApplied
 from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.introduction import Introduction
+from holdfast_coordinator.redis.handshake import Introduction
 from holdfast_coordinator.redis.requests import Requests
 from holdfast_coordinator.redis.signals import Signals
 from servers.absent import cannot_run

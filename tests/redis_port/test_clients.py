@@ -155,7 +155,7 @@ access:
 
 
 def test_the_programs_of_the_page_work(cluster: Cluster, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "redis-port.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "guide" / "redis-port.md").read_text()
     programs = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     said = [
         subprocess.run(  # noqa: S603 - our own page

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.table import Acquire, ForceRelease, Granted, OpenSession, Release
 from holdfast_coordinator.access import AccessFile, GrantFile, IdentityFile, checked
-from holdfast_coordinator.redis.keeper import renew
+from holdfast_coordinator.redis.lease_renewal import renew
 from holdfast_coordinator.redis.protocol import NO_ARRAY, Failure, Status, encode
 from holdfast_coordinator.redis.scripts import RELEASES
 

@@ -14,9 +14,9 @@ from holdfast.table.operations import Acquire, CloseSession
 from holdfast.table.records import Hold
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown
-from holdfast_coordinator.redis import together as module
+from holdfast_coordinator.redis import request_batcher as module
 from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.introduction import Introduction
+from holdfast_coordinator.redis.handshake import Introduction
 from holdfast_coordinator.redis.requests import Requests
 from holdfast_coordinator.redis.scripts import RELEASES
 from holdfast_coordinator.redis.signals import Signals

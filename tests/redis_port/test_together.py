@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.table.operations import Barrier
 from holdfast_coordinator.node.types import Submission
-from holdfast_coordinator.redis import together as module
-from holdfast_coordinator.redis.together import GATHERED_MIN, Together
+from holdfast_coordinator.redis import request_batcher as module
+from holdfast_coordinator.redis.request_batcher import GATHERED_MIN, Together
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast.table import Limits
-from holdfast_coordinator.http.metrics import Metrics
+from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.report import CertificateReport, Vitals
 from holdfast_coordinator.raft.ports import StorageStatus
-from holdfast_coordinator.raft.scripted import ScriptedEngine, ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
 
 class _Engine(ScriptedEngine):

@@ -18,7 +18,7 @@ import redis
 import trustme
 
 import holdfast
-from holdfast.stores import redis_connections
+from holdfast.stores.redis import connections as redis_connections
 
 SILENCE_SECONDS = 1.0
 """After which the library takes a connection for broken; a waiter hears nothing for longer than that."""

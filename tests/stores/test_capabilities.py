@@ -12,11 +12,11 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.stores import capabilities
 
-PAGE = Path(__file__).parents[2] / "docs" / "capabilities.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_the_page_is_made_from_the_data() -> None:
-    """Renew it with `python -m holdfast.stores.capabilities > docs/capabilities.md`."""
+    """Renew it with `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`."""
     assert PAGE.read_text() == capabilities.as_markdown()
 
 

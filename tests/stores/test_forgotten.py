@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast import wire
-from holdfast.stores.forgotten import FOLLOWS_CLOCK_FROM, first_fence, next_fence
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, first_fence, next_fence
 
 YEAR_2026_MS = 1_767_225_600_000
 YEAR_2286_MS = 9_972_000_000_000

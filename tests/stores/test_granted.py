@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.stores import granted
+from holdfast.stores import granted_holds as granted
 from holdfast.stores.base import Granted
-from holdfast.stores.granted import GrantedHolds
+from holdfast.stores.granted_holds import GrantedHolds
 
 
 def hold(token: int, *keys: str) -> Granted:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.stores.memory import node_of
+from holdfast.stores.memory.store import node_of
 
 ONE_GRANT = """
 import asyncio, sys, holdfast

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.stores.memory_node import MemoryNode, Timekeeper, Waiting
+from holdfast.stores.memory.node import MemoryNode, Timekeeper, Waiting
 from holdfast.table import (
     Acquire,
     Cancel,

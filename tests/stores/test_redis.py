@@ -8,9 +8,9 @@ import pytest
 import redis
 
 import holdfast
-from holdfast.stores import redis_scripts
-from holdfast.stores.forgotten import FOLLOWS_CLOCK_FROM, next_fence
-from holdfast.stores.redis_functions import PREFIX
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, next_fence
+from holdfast.stores.redis import scripts as redis_scripts
+from holdfast.stores.redis.functions import PREFIX
 
 
 async def test_each_call_is_one_script(redis_url: str) -> None:
@@ -77,8 +77,8 @@ async def test_nothing_grows_with_the_number_of_locks(
         for name, source in redis_scripts.SCRIPTS.items()
     }
     assert small != redis_scripts.SCRIPTS
-    monkeypatch.setattr("holdfast.stores.redis.SCRIPTS", small)
-    monkeypatch.setattr("holdfast.stores.redis._SHA", dict.fromkeys(small, "0" * 40))
+    monkeypatch.setattr("holdfast.stores.redis.store.SCRIPTS", small)
+    monkeypatch.setattr("holdfast.stores.redis.store._SHA", dict.fromkeys(small, "0" * 40))
     with redis.Redis.from_url(redis_url, decode_responses=True) as server:
         async with holdfast.connect(redis_url) as client:
             fences = []

@@ -12,7 +12,7 @@ import redis
 import holdfast
 from holdfast import wire
 from holdfast.connection.http import Answer, Request
-from holdfast.stores.redis_functions import PREFIX
+from holdfast.stores.redis.functions import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

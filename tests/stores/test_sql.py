@@ -15,7 +15,6 @@ from holdfast.stores import waiting as waits
 from holdfast.stores.base import Ask, Granted, Refusal
 from holdfast.stores.sql import (
     endings,
-    looking,
     migration,
     outcomes,
     schema,
@@ -23,6 +22,7 @@ from holdfast.stores.sql import (
     sweeping,
     transactions,
 )
+from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.store import SqlStore
 
 if TYPE_CHECKING:

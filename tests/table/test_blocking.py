@@ -26,9 +26,9 @@ from holdfast.table import (
     Refused,
     Release,
     Terms,
-    blocking,
     check_invariants,
 )
+from holdfast.table import deadlocks as blocking
 
 KEYS = ("a", "b", "c", "d", "e")
 EXCLUSIVE, SHARED, ONE_PERMIT = Terms(), Terms("shared"), Terms("shared", 1)

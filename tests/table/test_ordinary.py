@@ -37,9 +37,9 @@ from holdfast.table import (
     RenewSession,
     Terms,
     check_invariants,
-    ordinary,
     table,
 )
+from holdfast.table import fast_path as ordinary
 from holdfast.table.levels import ATTEMPTS, HIGHEST
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Session

@@ -1,4 +1,4 @@
-"""docs/testing_workers.md: its test fails without the fence and passes with it; the page's code is what runs."""
+"""docs/guide/testing_workers.md: its test fails without the fence and passes with it; the page's code is what runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "testing_workers.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "testing_workers.md"
 FILES = dict(re.findall(r"```(?:python|ini)\n# (\w+\.\w+)\n(.*?)```", PAGE.read_text(), re.DOTALL))
 
 WITHOUT = [

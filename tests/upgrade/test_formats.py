@@ -15,8 +15,10 @@ from holdfast.table.limits import LATER, digest
 from holdfast.table.operations import Malformed
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
-from holdfast_coordinator.raft import frames, messages, offline
-from holdfast_coordinator.raft.configuration import unwrap
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.storage import verification as offline
+from holdfast_coordinator.raft.transport import frames
 
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
 

@@ -30,7 +30,7 @@ from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.batcher import Batcher
 from holdfast_coordinator.node.peer_levels import PeerLevels, Unreadable, decode
 from holdfast_coordinator.raft import EngineFailure
-from holdfast_coordinator.raft.scripted import ScriptedEngine, ScriptedLog
+from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
 OLD = Levels(highest=1)
 NEW = Levels(highest=2)

@@ -11,7 +11,7 @@ import pytest
 
 from holdfast.table import Entry, Levels, Limits, Machine, encode_entry
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft.compactor import JOB_VERSION, Job
+from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, Job
 
 PARAMETERS = compaction.parameters(Limits())
 FIELDS_OF_THE_FIRST_VERSION = {

@@ -28,8 +28,8 @@ from holdfast.once import OnceFunction, OnceKeywords, check_usage
 from holdfast.options import HoldKeywords, LockKeywords, hooks_of, lock_options, shows_options
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolder
+from holdfast.sessions.caller_requests import ask
 from holdfast.sessions.holds import NOT_HELD, NOT_OF_A_CHILD, report_nothing_released
-from holdfast.sessions.named import ask
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 
 if TYPE_CHECKING:

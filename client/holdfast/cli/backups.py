@@ -135,7 +135,7 @@ def restore(
 
     Stop every node first. Run it on every machine, with the same FILE, cluster.yml and --holds, then start all nodes as always
     (without --bootstrap). They begin to serve when all of them are connected; nodes with different files refuse each other.
-    The number of nodes may be another one than before. docs/backup-and-restore.md says what --holds means for running clients.
+    The number of nodes may be another one than before. docs/operations/backup-and-restore.md says what --holds means for running clients.
 
     \b
     Exit codes: 0 written; 1 refused, and nothing starts on what is there: a directory is not empty or in use, a node still

@@ -53,7 +53,7 @@ def exit_code_of(code: object) -> int:
 
 def why_silent(url: str, error: Exception) -> str:
     """Why `url` gave no usable answer, and what to do if that is known. `error`: of aiohttp, or from reading the answer."""
-    from holdfast.connection.reaching import UNREACHED, not_sent
+    from holdfast.connection.connect_errors import UNREACHED, not_sent
     from holdfast.connection.requester import unreachable
 
     if isinstance(error, UNREACHED):

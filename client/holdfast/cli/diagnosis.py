@@ -244,7 +244,7 @@ def _versions(now: Round) -> list[Finding]:
     versions = sorted({report.version for report in now.reports})
     if len(versions) > 1:
         seen = f"different versions run: {', '.join(versions)}"
-        advice = "an upgrade is under way: finish it, one node after the other (docs/upgrading.md)"
+        advice = "an upgrade is under way: finish it, one node after the other (docs/operations/upgrading.md)"
         return [Finding("versions", "warning", _names(now), seen, advice)]
     return [Finding("versions", "ok", _names(now), f"all run {versions[0]}")]
 
@@ -309,7 +309,7 @@ def _done_records(now: Round) -> list[Finding]:
         seen = f"below {DONE_PERCENT_WARNING} % of their limits"
         return [Finding("done records", "ok", _names(now), seen)]
     seen = f"results and attempts use {' and '.join(high)}; at the limit, once() is refused before its work and complete() after it"
-    advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/backup-and-restore.md)"
+    advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/operations/backup-and-restore.md)"
     return [Finding("done records", "warning", (), seen, advice)]
 
 

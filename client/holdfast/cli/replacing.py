@@ -7,7 +7,7 @@
     5  NODE is ready: it has all data, and votes from the next term on
 
 Rule: if a condition is not met, the command ends with a sentence, before the first step or between two steps. Run again, it
-continues from the state of the cluster; nothing is stored here. docs/replacing-a-node.md says why each step is safe by itself.
+continues from the state of the cluster; nothing is stored here. docs/operations/replacing-a-node.md says why each step is safe by itself.
 The responses of the nodes and the time come in through `World`.
 """
 

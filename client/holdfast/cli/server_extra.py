@@ -28,10 +28,10 @@ _NEEDS: Final = {
     "holdfast_coordinator.backups": "server",
     "holdfast_coordinator.node.compaction": "server",
     "holdfast_coordinator.config": "server",
-    "holdfast_coordinator.founding": "server",
+    "holdfast_coordinator.bootstrap_check": "server",
     "holdfast_coordinator.journal_tool": "server",
     "holdfast_coordinator.server": "server",
-    "holdfast_coordinator.demo": "server,ledger",
+    "holdfast_demo": "server,ledger",
 }
 """The entry modules, and the extras that bring what they import."""
 
@@ -72,7 +72,7 @@ def load(path: Path, environ: Mapping[str, str] = os.environ) -> ClusterConfig:
 def write_first_config(path: Path) -> None:
     """The commented configuration of three nodes on this machine, as a new file. Raises Refusal: there is one, or it cannot be
     written."""
-    from holdfast_coordinator.config import first as first_config
+    from holdfast_coordinator.config import default_file as first_config
 
     try:
         first_config.write(path)
@@ -86,7 +86,7 @@ def write_first_config(path: Path) -> None:
 
 def config_kept_with(folder: Path) -> Path:
     """The configuration of the cluster whose data is in `folder`, with defaults if it begins now. Raises Refusal."""
-    from holdfast_coordinator.config import first as first_config
+    from holdfast_coordinator.config import default_file as first_config
 
     try:
         return first_config.kept_with_data(folder)
@@ -162,8 +162,8 @@ def places(config: ClusterConfig) -> dict[str, Place]:
 def is_new_cluster(config: ClusterConfig) -> bool:
     """Whether no node's data directory on this machine belongs to a cluster yet: then a start founds one. Raises `Refusal` if a
     start would wait for ever."""
-    _need("holdfast_coordinator.founding")
-    from holdfast_coordinator import founding
+    _need("holdfast_coordinator.bootstrap_check")
+    from holdfast_coordinator import bootstrap_check as founding
 
     if why := founding.why_stuck(config):
         raise Refusal(why, exit_codes.USAGE)
@@ -172,7 +172,7 @@ def is_new_cluster(config: ClusterConfig) -> bool:
 
 def is_newcomer(config: ClusterConfig, node: str) -> bool:
     """Whether the data directory of `node` waits to be admitted by a cluster."""
-    from holdfast_coordinator import founding
+    from holdfast_coordinator import bootstrap_check as founding
 
     return founding.is_waiting(config.node(node).data_dir)
 
@@ -280,8 +280,8 @@ def demo(
     without_once: bool,
 ) -> int:
     """Run the demonstration; the exit code is 0 only if every promise held."""
-    _need("holdfast_coordinator.demo")
-    from holdfast_coordinator.demo import run_demo
+    _need("holdfast_demo")
+    from holdfast_demo import run_demo
 
     return run_demo(
         messages=messages,

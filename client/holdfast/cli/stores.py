@@ -90,7 +90,7 @@ def _behind(url: str) -> data.Capabilities:
     address = parse_store(url)
     if address is None or address.capabilities is not data.REDIS:
         return capabilities_of(url)
-    from holdfast.stores.redis_port import version_behind
+    from holdfast.stores.redis.port_detection import version_behind
 
     try:
         version = asyncio.run(version_behind(address.url))

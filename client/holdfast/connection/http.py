@@ -18,7 +18,7 @@ import msgpack
 from holdfast import wire
 from holdfast.connection.attempts import NoAnswer as NoAnswer
 from holdfast.connection.attempts import NotSent as NotSent
-from holdfast.connection.reaching import UNREACHED, not_sent, not_taken
+from holdfast.connection.connect_errors import UNREACHED, not_sent, not_taken
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.streams import Feeding, Streaming, open_http_stream
 from holdfast.errors import ClientClosed

@@ -37,7 +37,7 @@ from holdfast.runtime.values import value
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.sent import Sent
+    from holdfast.connection.pending_call import Sent
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
     from holdfast.runtime.clock import Clock

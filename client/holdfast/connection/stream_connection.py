@@ -25,7 +25,7 @@ from holdfast import wire
 from holdfast.connection.attempts import NoAnswer, NotSent, Silence, Unanswered
 from holdfast.connection.http import ANSWER_BYTES_MAX, Answer
 from holdfast.connection.outbox import Outbox, array_of
-from holdfast.connection.sent import Sent
+from holdfast.connection.pending_call import Sent
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.stream_wire import ACQUIRE, RENEW
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 import aiohttp
 
 from holdfast.connection.attempts import NoAnswer, NotSent
+from holdfast.connection.connect_errors import UNREACHED, not_sent
 from holdfast.connection.http import CONNECT_SECONDS_MAX
 from holdfast.connection.leader_endpoint import Moves
-from holdfast.connection.reaching import UNREACHED, not_sent
 from holdfast.connection.stream_connection import StreamConnection
 from holdfast.connection.stream_feed import open_stream_feed
 from holdfast.connection.stream_frames import entry_of

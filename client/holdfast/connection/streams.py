@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 import aiohttp
 
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.reaching import UNREACHED, not_sent
+from holdfast.connection.connect_errors import UNREACHED, not_sent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

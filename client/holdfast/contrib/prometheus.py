@@ -6,7 +6,7 @@ ledger.
     guard = SqlGuard(table, on_refused=metrics.fence_refused)
 
 Rule: the only label is the reason of a loss, which has a handful of values. Never a key or an owner, whose number is unlimited.
-The coordinator has its own metrics at `/metrics`; docs/metrics.md lists them all.
+The coordinator has its own metrics at `/metrics`; docs/reference/metrics.md lists them all.
 """
 
 from __future__ import annotations

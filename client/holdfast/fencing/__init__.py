@@ -16,7 +16,7 @@ This module has the rule and a guard in memory (for tests, and for a resource th
     postgres.py     a trigger that refuses writes of code that did not use a guard
     idempotency.py  the idempotency key for a payment provider, which never checks a fence
 
-None of them knows the cluster: a fence is a number from any source. docs/fencing.md shows how to use them.
+None of them knows the cluster: a fence is a number from any source. docs/guide/fencing.md shows how to use them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Stale(HoldfastError):
 
         self.add_note(
             "If no later holder can have been here, the locks have moved to another store, or their data was lost: "
-            "docs/fencing.md, 'Another store under the same resource'. A store on SQL, Redis or in memory goes on above it "
+            "docs/guide/fencing.md, 'Another store under the same resource'. A store on SQL, Redis or in memory goes on above it "
             f"with ?fence_floor={highest} behind its address, a cluster with `incarnation: {(highest >> INCARNATION_BITS) + 1}` "
             "in cluster.yml."
         )

@@ -1,7 +1,7 @@
 """Every call that changes something: its body, the operation that it becomes, and the response to a success.
 
 Rule: one entry for each call, for all that serve it: a node of a cluster over HTTP, and the table in a program's own process
-(`holdfast.stores.memory`). Pure. The node checks the rights of the caller.
+(`holdfast.stores.memory.store`). Pure. The node checks the rights of the caller.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The numbers of the stream (`GET /v1/stream`) that client and coordinator share. docs/stream.md describes the protocol.
+"""The numbers of the stream (`GET /v1/stream`) that client and coordinator share. docs/reference/stream.md describes the protocol.
 
 Rule: constants only, as in `wire.py`. An operation and the response that grants it have the same number.
 """

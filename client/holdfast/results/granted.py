@@ -1,6 +1,6 @@
 """The fields of a `Grant` that come from the response of the cluster.
 
-Rule: parsing only, of the body of a plain call. `connection/sent.py` reads the entry of a stream. Raises `KeyError`, `TypeError`
+Rule: parsing only, of the body of a plain call. `connection/pending_call.py` reads the entry of a stream. Raises `KeyError`, `TypeError`
 and `ValueError` for anything else.
 """
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.errors import NotAcquired
 from holdfast.grant import Grant
 from holdfast.results.locks import Holder
-from holdfast.sessions.named import asked_for
+from holdfast.sessions.caller_requests import asked_for
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

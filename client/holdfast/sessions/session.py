@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
     from holdfast.connection.attempts import Unanswered
+    from holdfast.connection.pending_call import Sent
     from holdfast.connection.requester import Requester
-    from holdfast.connection.sent import Sent
     from holdfast.connection.stream_frames import Entry
     from holdfast.grant import Grant
     from holdfast.options import LockOptions

@@ -132,13 +132,13 @@ def open_store(address: StoreAddress, clock: Clock, draw: Callable[[], float]) -
     """The transport of a store. Does no I/O yet, except that a memory store with a file reads and locks it."""
     store = address.capabilities.store
     if store.startswith("memory"):
-        from holdfast.stores.memory import open_memory
+        from holdfast.stores.memory.store import open_memory
 
         return open_memory(address, clock)
-    from holdfast.stores.store_calls import StoreTransport
+    from holdfast.stores.transport import StoreTransport
 
     if store == "redis":
-        from holdfast.stores.redis import RedisStore
+        from holdfast.stores.redis.store import RedisStore
 
         redis = RedisStore(address.url, address.shown, clock, draw, fence_floor=address.fence_floor)
         return StoreTransport(redis, clock)

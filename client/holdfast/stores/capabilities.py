@@ -1,4 +1,4 @@
-"""What each store guarantees and what it does not, as data. `docs/capabilities.md` and `holdfast capabilities` are made from it.
+"""What each store guarantees and what it does not, as data. `docs/reference/capabilities.md` and `holdfast capabilities` are made from it.
 
 Rule: a guarantee holds after a crash and a restart of the store itself, configured as its documentation recommends. The values of
 a capability are ordered, weakest first: a requirement is also met by a stronger value. This module loads the code of no store.
@@ -305,7 +305,7 @@ def as_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
 
 
 def as_markdown() -> str:
-    """The whole of `docs/capabilities.md`."""
+    """The whole of `docs/reference/capabilities.md`."""
     head, *rows = as_rows(ALL)
     lines = [
         "# What each store can promise",
@@ -404,4 +404,4 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
 }
 
 if __name__ == "__main__":
-    print(as_markdown(), end="")  # noqa: T201 - a program: `python -m holdfast.stores.capabilities > docs/capabilities.md`
+    print(as_markdown(), end="")  # noqa: T201 - a program: `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`

@@ -6,14 +6,20 @@ resolve) and `repeats.py` (repeated requests). `blocking.py` finds deadlocks, `e
 what a restore does. `operations.py` and `outcomes.py` are the vocabulary. Nothing here knows a clock, a socket or a disk.
 """
 
-from .codec import decode_entry, decode_operation, encode_entry, encode_operation, level_of
-from .event_log import Block, EventLog, NoLongerKept, Record
-from .incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
-from .invariants import InvariantViolation, check_invariants
-from .levels import Levels
-from .limits import Limits, Quota
-from .machine import Counts, Machine
-from .operations import (
+from holdfast.table.codec import (
+    decode_entry,
+    decode_operation,
+    encode_entry,
+    encode_operation,
+    level_of,
+)
+from holdfast.table.event_log import Block, EventLog, NoLongerKept, Record
+from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
+from holdfast.table.invariants import InvariantViolation, check_invariants
+from holdfast.table.levels import Levels
+from holdfast.table.limits import Limits, Quota
+from holdfast.table.machine import Counts, Machine
+from holdfast.table.operations import (
     PLAIN,
     Acquire,
     Attempt,
@@ -40,7 +46,7 @@ from .operations import (
     Terms,
     Withdraw,
 )
-from .outcomes import (
+from holdfast.table.outcomes import (
     Blocked,
     Blocker,
     Cancelled,
@@ -70,7 +76,7 @@ from .outcomes import (
     WaiterView,
     Withdrawn,
 )
-from .snapshot import SnapshotUnreadable
+from holdfast.table.snapshot import SnapshotUnreadable
 
 __all__ = [
     "INCARNATION_MAX",

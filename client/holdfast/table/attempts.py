@@ -7,13 +7,12 @@ have had no effect. While held, it also reserves the bytes of the largest result
 from __future__ import annotations
 
 from holdfast import wire
-
-from .closed_views import closed_view
-from .operations import Attempt, Terms
-from .outcomes import Refused
-from .records import Closure, Hold
-from .refusals import closed, payload_mismatch, too_many
-from .state import State
+from holdfast.table.closed_views import closed_view
+from holdfast.table.operations import Attempt, Terms
+from holdfast.table.outcomes import Refused
+from holdfast.table.records import Closure, Hold
+from holdfast.table.refusals import closed, payload_mismatch, too_many
+from holdfast.table.state import State
 
 
 def may_recover(closure: Closure, terms: Terms) -> bool:

@@ -6,9 +6,9 @@ to new ones, so a program whose blocks often raise cannot exhaust the checkpoint
 
 from __future__ import annotations
 
-from .outcomes import Note, Refused
-from .refusals import too_many
-from .state import State
+from holdfast.table.outcomes import Note, Refused
+from holdfast.table.refusals import too_many
+from holdfast.table.state import State
 
 
 def store_checkpoint(state: State, keys: tuple[str, ...], note: Note) -> Refused | None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .outcomes import ClosedView
-from .records import Closure
-from .state import State
+from holdfast.table.outcomes import ClosedView
+from holdfast.table.records import Closure
+from holdfast.table.state import State
 
 
 def closed_view(state: State, closure: Closure) -> ClosedView:

@@ -23,8 +23,8 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
 
-from .levels import HIGHEST, LEVEL_MAX, LOWEST
-from .operations import (
+from holdfast.table.levels import HIGHEST, LEVEL_MAX, LOWEST
+from holdfast.table.operations import (
     PLAIN,
     REASON_CHARS_MAX,
     Acquire,
@@ -35,7 +35,7 @@ from .operations import (
     Origin,
     Terms,
 )
-from .packing import Unreadable, pack, unpack
+from holdfast.table.packing import Unreadable, pack, unpack
 
 EMPTY_ENTRY: Final = Entry(term=0, elapsed_ms=0, operations=())
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from .records import Closure, Session, Waiter
-from .swept_heap import LEFT_OVERS_SLACK, SweptHeap
+from holdfast.table.records import Closure, Session, Waiter
+from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
 
 SESSION: Final = 0
 WAIT: Final = 1

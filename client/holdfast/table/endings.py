@@ -5,11 +5,11 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 
 from __future__ import annotations
 
-from .checkpoints import drop_checkpoint, keep_checkpoint
-from .operations import ReleaseOutcome
-from .outcomes import UNCLEAN, Ended, Previous
-from .records import Hold
-from .state import State
+from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint
+from holdfast.table.operations import ReleaseOutcome
+from holdfast.table.outcomes import UNCLEAN, Ended, Previous
+from holdfast.table.records import Hold
+from holdfast.table.state import State
 
 
 def work_keys(hold: Hold) -> tuple[str, ...]:

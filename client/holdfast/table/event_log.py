@@ -18,8 +18,8 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
-from .limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
-from .packing import pack, unpack
+from holdfast.table.limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
+from holdfast.table.packing import pack, unpack
 
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 

@@ -14,9 +14,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from .limits import Limits
-from .outcomes import UNCLEAN, Ended, Previous
-from .swept_heap import LEFT_OVERS_SLACK, SweptHeap
+from holdfast.table.limits import Limits
+from holdfast.table.outcomes import UNCLEAN, Ended, Previous
+from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
 
 LOOKED_AT_PER_KEY: Final = 4
 """Outdated items of the heap, for each key whose hold ends."""

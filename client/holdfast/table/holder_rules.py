@@ -5,18 +5,18 @@ Rule: as in `rules.py`. Only an exclusive holder may use them; one of several ho
 
 from __future__ import annotations
 
-from .attempts import check_room
-from .checkpoints import store_checkpoint
-from .endings import work_keys
-from .operations import Checkpoint, Complete, CompleteKeys, Origin
-from .outcomes import Checkpointed, Completed, Note, Refused
-from .records import Closure, Hold
-from .refusals import conflict, not_held
-from .rules import remove_session
-from .state import Out, State
-from .steps import Steps, begin
-from .table import end_hold, link_closure, promote, refuse_waiters_of
-from .validation import check_checkpoint, check_complete
+from holdfast.table.attempts import check_room
+from holdfast.table.checkpoints import store_checkpoint
+from holdfast.table.endings import work_keys
+from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, Origin
+from holdfast.table.outcomes import Checkpointed, Completed, Note, Refused
+from holdfast.table.records import Closure, Hold
+from holdfast.table.refusals import conflict, not_held
+from holdfast.table.rules import remove_session
+from holdfast.table.state import Out, State
+from holdfast.table.steps import Steps, begin
+from holdfast.table.table import end_hold, link_closure, promote, refuse_waiters_of
+from holdfast.table.validation import check_checkpoint, check_complete
 
 
 def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Steps | None:

@@ -15,14 +15,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from .limits import INCARNATION_BITS
-from .records import Phase
-from .rules import end_session, withdraw_everybody
-from .state import Out, State
-from .steps import finish
+from holdfast.table.limits import INCARNATION_BITS
+from holdfast.table.records import Phase
+from holdfast.table.rules import end_session, withdraw_everybody
+from holdfast.table.state import Out, State
+from holdfast.table.steps import finish
 
 if TYPE_CHECKING:
-    from .machine import Machine
+    from holdfast.table.machine import Machine
 
 INCARNATION_MAX: Final = (1 << 53 - INCARNATION_BITS) - 1
 """Tokens stay below 2^53, so that readers of JSON keep them exact: a cluster can be restored 8,191 times."""

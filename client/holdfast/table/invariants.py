@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from . import attempts, quotas
-from .deadlines import CLOSURE, SESSION, WAIT
-from .event_log import chain
-from .limits import INCARNATION_TOKENS_MAX
-from .records import Closure, Hold, Phase, Session
-from .state import State, Tally
-from .table import is_joinable
+from holdfast.table import attempts, quotas
+from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
+from holdfast.table.event_log import chain
+from holdfast.table.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.records import Closure, Hold, Phase, Session
+from holdfast.table.state import State, Tally
+from holdfast.table.table import is_joinable
 
 if TYPE_CHECKING:
-    from .machine import Machine
+    from holdfast.table.machine import Machine
 
 
 class InvariantViolation(AssertionError):

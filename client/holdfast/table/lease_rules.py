@@ -6,14 +6,14 @@ all. They serve callers without sessions, such as clients of Redis, for which a 
 
 from __future__ import annotations
 
-from .operations import Acquire, Origin, ReplaceHold, SetLease
-from .outcomes import Refused, Renewed
-from .records import Hold, Session
-from .refusals import conflict, not_held
-from .rules import remove_session
-from .state import Out, State
-from .table import end_hold, grant, no_token_left, remaining_of
-from .validation import check_acquire, check_new_session
+from holdfast.table.operations import Acquire, Origin, ReplaceHold, SetLease
+from holdfast.table.outcomes import Refused, Renewed
+from holdfast.table.records import Hold, Session
+from holdfast.table.refusals import conflict, not_held
+from holdfast.table.rules import remove_session
+from holdfast.table.state import Out, State
+from holdfast.table.table import end_hold, grant, no_token_left, remaining_of
+from holdfast.table.validation import check_acquire, check_new_session
 
 
 def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> None:

@@ -9,11 +9,11 @@ their snapshots; and a version that does not know a level never reads data of th
     2      0.1    entries say at which level they were written; the state and its snapshots (version 3) know their level
     3      0.1    a refusal names a hundred holders, or steps of a circle, at the most; a force-release can be confined to prefixes;
                   a lease can be set anew, and a hold be replaced (the Redis port)
-    4      0.1    the log says who belongs to the cluster, and may change it (raft/membership.py)
+    4      0.1    the log says who belongs to the cluster, and may change it (raft/membership/reconfiguration.py)
     5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
-an entry (`peer_levels.py`); see docs/upgrading.md.
+an entry (`peer_levels.py`); see docs/operations/upgrading.md.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from .operations import (
+from holdfast.table.operations import (
     Acquire,
     CompleteKeys,
     ForceReleaseWithin,
@@ -34,7 +34,7 @@ from .operations import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from .operations import Operation
+    from holdfast.table.operations import Operation
 
 LOWEST: Final = 1
 """Of a log with which this version can continue."""

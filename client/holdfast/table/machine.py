@@ -32,12 +32,12 @@ from itertools import islice
 from typing import Any, Final
 
 from holdfast import wire
-
-from . import holder_rules, lease_rules, levels, operator_rules, ordinary, rules, snapshot, views
-from .closed_views import closed_view
-from .event_log import EventLog
-from .limits import ELAPSED_MS_MAX, Limits
-from .operations import (
+from holdfast.table import fast_path as ordinary
+from holdfast.table import holder_rules, lease_rules, levels, operator_rules, rules, snapshot, views
+from holdfast.table.closed_views import closed_view
+from holdfast.table.event_log import EventLog
+from holdfast.table.limits import ELAPSED_MS_MAX, Limits
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Cancel,
@@ -61,11 +61,11 @@ from .operations import (
     SetLease,
     Withdraw,
 )
-from .outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
-from .scanning import IN_USE, Scan, closed_by
-from .state import Out, State
-from .steps import Steps, already, finish
-from .table import holds_on
+from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
+from holdfast.table.scanning import IN_USE, Scan, closed_by
+from holdfast.table.state import Out, State
+from holdfast.table.steps import Steps, already, finish
+from holdfast.table.table import holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, Out], Steps | None]]] = {
     OpenSession: rules.open_session,

@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from .values import Value
+from holdfast.table.values import Value
 
 INTEGER_64_MAX: Final = 2**63 - 1
 """Larger integers are refused when they are decoded, so that arithmetic stays fast."""

@@ -7,19 +7,18 @@ neither a repeat nor an operator with an outdated view affects the next holder.
 from __future__ import annotations
 
 from holdfast import wire
-
-from .attempts import check_room
-from .checkpoints import drop_checkpoint, keep_checkpoint
-from .limits import FORCED_TOLD_MAX
-from .operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
-from .outcomes import Ended, ForceReleased, Refused, Resolved
-from .records import Closure, Hold, Session
-from .refusals import forbidden, not_held, too_many
-from .rules import close_after, remove_session
-from .state import Out, State
-from .steps import Steps, begin
-from .table import closing, end_hold, holds_on, no_token_left, open_key, promote
-from .validation import check_complete, check_intervention
+from holdfast.table.attempts import check_room
+from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint
+from holdfast.table.limits import FORCED_TOLD_MAX
+from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
+from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
+from holdfast.table.records import Closure, Hold, Session
+from holdfast.table.refusals import forbidden, not_held, too_many
+from holdfast.table.rules import close_after, remove_session
+from holdfast.table.state import Out, State
+from holdfast.table.steps import Steps, begin
+from holdfast.table.table import closing, end_hold, holds_on, no_token_left, open_key, promote
+from holdfast.table.validation import check_complete, check_intervention
 
 
 def force_release(state: State, origin: Origin, operation: ForceRelease, out: Out) -> Steps | None:

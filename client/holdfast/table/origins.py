@@ -7,8 +7,8 @@ nothing acts, because the missing operation could then never act, although its s
 
 from __future__ import annotations
 
-from .limits import NODE_CHARS_MAX, ORIGINS_MAX
-from .operations import Origin
+from holdfast.table.limits import NODE_CHARS_MAX, ORIGINS_MAX
+from holdfast.table.operations import Origin
 
 
 class OriginBook:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from .values import Value
+from holdfast.table.values import Value
 
 Ended = Literal["released", "completed", "expired", "forced"]
 """The holder itself causes the first two: a clean end. After the others the work may be half done."""

@@ -7,11 +7,11 @@ names.
 
 from __future__ import annotations
 
-from .limits import Quota
-from .outcomes import Refused
-from .records import Hold, Session, Waiter
-from .refusals import too_many
-from .state import State
+from holdfast.table.limits import Quota
+from holdfast.table.outcomes import Refused
+from holdfast.table.records import Hold, Session, Waiter
+from holdfast.table.refusals import too_many
+from holdfast.table.state import State
 
 
 def count_session(state: State, session: Session, by: int) -> None:

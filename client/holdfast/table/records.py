@@ -15,8 +15,8 @@ from typing import final
 
 from msgspec import Struct
 
-from .operations import Origin, Terms
-from .outcomes import ClosedBy, Ended, Granted, Note, Previous, Refused
+from holdfast.table.operations import Origin, Terms
+from holdfast.table.outcomes import ClosedBy, Ended, Granted, Note, Previous, Refused
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str

@@ -5,9 +5,8 @@ Rule: constructors only. The rules decide which refusal applies.
 
 from __future__ import annotations
 
+from holdfast.table.outcomes import Blocked, ClosedView, Ended, Holder, Refused
 from holdfast.wire import Code
-
-from .outcomes import Blocked, ClosedView, Ended, Holder, Refused
 
 
 def bad_request(field: str, detail: str) -> Refused:

@@ -8,22 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.table.repeats import (
-    fingerprint_of,
-    forget,
-    is_settled,
-    no_room,
-    remember,
-    repeat,
-    settle,
-)
-
-from . import attempts, quotas
-from .blocking import find_circle
-from .closed_views import closed_view
-from .levels import ATTEMPTS, BOUNDED_REFUSALS
-from .limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
-from .operations import (
+from holdfast.table import attempts, quotas
+from holdfast.table.closed_views import closed_view
+from holdfast.table.deadlocks import find_circle
+from holdfast.table.levels import ATTEMPTS, BOUNDED_REFUSALS
+from holdfast.table.limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Cancel,
@@ -37,7 +27,7 @@ from .operations import (
     RenewSession,
     Withdraw,
 )
-from .outcomes import (
+from holdfast.table.outcomes import (
     UNCLEAN,
     Cancelled,
     Closed,
@@ -50,8 +40,16 @@ from .outcomes import (
     SessionOpened,
     Withdrawn,
 )
-from .records import Closure, Hold, Request, RequestBook, Session, Waiter, granted_request
-from .refusals import (
+from holdfast.table.records import (
+    Closure,
+    Hold,
+    Request,
+    RequestBook,
+    Session,
+    Waiter,
+    granted_request,
+)
+from holdfast.table.refusals import (
     bad_request,
     closed,
     conflict,
@@ -63,9 +61,18 @@ from .refusals import (
     too_many,
     wait_ended,
 )
-from .state import Out, State
-from .steps import Steps, begin
-from .table import (
+from holdfast.table.repeats import (
+    fingerprint_of,
+    forget,
+    is_settled,
+    no_room,
+    remember,
+    repeat,
+    settle,
+)
+from holdfast.table.state import Out, State
+from holdfast.table.steps import Steps, begin
+from holdfast.table.table import (
     check_grant,
     closing,
     dequeue,
@@ -82,7 +89,7 @@ from .table import (
     refuse_waiter,
     remaining_of,
 )
-from .validation import check_acquire, check_cancel, check_new_session, check_open
+from holdfast.table.validation import check_acquire, check_cancel, check_new_session, check_open
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
 

@@ -11,10 +11,10 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from .event_log import NoLongerKept
-from .outcomes import ClosedBy
-from .records import Closure
-from .state import State
+from holdfast.table.event_log import NoLongerKept
+from holdfast.table.outcomes import ClosedBy
+from holdfast.table.records import Closure
+from holdfast.table.state import State
 
 KEYS_PER_STEP: Final = 8_000
 """Two or three milliseconds."""

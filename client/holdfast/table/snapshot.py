@@ -17,15 +17,15 @@ from typing import Any, Final
 
 import msgpack
 
-from . import quotas
-from .codec import decode_terms, encode_terms
-from .event_log import Block
-from .levels import KNOWN, LEVEL_MAX
-from .limits import Limits
-from .operations import PLAIN, Origin, Terms
-from .outcomes import Blocked, ClosedView, Ended, Holder, Note, Previous, Refused
-from .packing import pack, stream
-from .records import (
+from holdfast.table import quotas
+from holdfast.table.codec import decode_terms, encode_terms
+from holdfast.table.event_log import Block
+from holdfast.table.levels import KNOWN, LEVEL_MAX
+from holdfast.table.limits import Limits
+from holdfast.table.operations import PLAIN, Origin, Terms
+from holdfast.table.outcomes import Blocked, ClosedView, Ended, Holder, Note, Previous, Refused
+from holdfast.table.packing import pack, stream
+from holdfast.table.records import (
     Closure,
     Fingerprint,
     Hold,
@@ -36,8 +36,8 @@ from .records import (
     Session,
     Waiter,
 )
-from .state import State
-from .table import fences_of, link_closure, link_hold, link_waiter
+from holdfast.table.state import State
+from holdfast.table.table import fences_of, link_closure, link_hold, link_waiter
 
 LEVEL_1_VERSION: Final = 2
 """Of a state of level 1, which does not say so: the last version that nodes of level 1 can read."""

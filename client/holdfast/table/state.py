@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from .deadlines import Deadlines
-from .event_log import EventLog
-from .history import History
-from .levels import LOWEST
-from .limits import Limits
-from .operations import Origin
-from .origins import OriginBook
-from .outcomes import ClosedBy, Note, Outcome
-from .records import Closure, Hold, Phase, Queue, Session, Waiter
+from holdfast.table.deadlines import Deadlines
+from holdfast.table.event_log import EventLog
+from holdfast.table.history import History
+from holdfast.table.levels import LOWEST
+from holdfast.table.limits import Limits
+from holdfast.table.operations import Origin
+from holdfast.table.origins import OriginBook
+from holdfast.table.outcomes import ClosedBy, Note, Outcome
+from holdfast.table.records import Closure, Hold, Phase, Queue, Session, Waiter
 
 Out = list[tuple[Origin, Outcome]]
 

@@ -12,7 +12,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from .state import State
+    from holdfast.table.state import State
 
 Steps = Iterator[None]
 

@@ -17,18 +17,17 @@ from heapq import heappop, heappush
 from typing import Any
 
 from holdfast import wire
-
-from . import attempts, quotas
-from .checkpoints import keep_checkpoint
-from .closed_views import unclean_view
-from .endings import has_failed, record_ending
-from .limits import INCARNATION_TOKENS_MAX
-from .operations import Acquire, Origin, ReleaseOutcome, Terms
-from .outcomes import UNCLEAN, Ended, Granted, Holder, Note, Previous, Refused
-from .records import Closure, Hold, Phase, Session, Waiter, granted_request
-from .refusals import closed, too_many
-from .state import Out, State
-from .steps import AT_ONCE, Steps, begin
+from holdfast.table import attempts, quotas
+from holdfast.table.checkpoints import keep_checkpoint
+from holdfast.table.closed_views import unclean_view
+from holdfast.table.endings import has_failed, record_ending
+from holdfast.table.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.operations import Acquire, Origin, ReleaseOutcome, Terms
+from holdfast.table.outcomes import UNCLEAN, Ended, Granted, Holder, Note, Previous, Refused
+from holdfast.table.records import Closure, Hold, Phase, Session, Waiter, granted_request
+from holdfast.table.refusals import closed, too_many
+from holdfast.table.state import Out, State
+from holdfast.table.steps import AT_ONCE, Steps, begin
 
 
 def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:

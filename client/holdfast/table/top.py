@@ -12,11 +12,11 @@ from heapq import nlargest
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
-from .blocking import holds_before
-from .records import Hold, Queue, Session, Waiter
-from .scanning import is_in_use
-from .state import State
-from .table import holds_on
+from holdfast.table.deadlocks import holds_before
+from holdfast.table.records import Hold, Queue, Session, Waiter
+from holdfast.table.scanning import is_in_use
+from holdfast.table.state import State
+from holdfast.table.table import holds_on
 
 By = Literal["waiters", "held"]
 

@@ -12,9 +12,8 @@ import re
 from typing import Final
 
 from holdfast import wire
-
-from .limits import KEY_CHARS_SURELY_SHORT, Limits
-from .operations import (
+from holdfast.table.limits import KEY_CHARS_SURELY_SHORT, Limits
+from holdfast.table.operations import (
     PLAIN,
     Acquire,
     Cancel,
@@ -26,8 +25,8 @@ from .operations import (
     ResolveDone,
     Terms,
 )
-from .outcomes import Refused
-from .refusals import bad_request
+from holdfast.table.outcomes import Refused
+from holdfast.table.refusals import bad_request
 
 CONTEXT_CHARS_SURELY_SHORT: Final = wire.CONTEXT_BYTES_MAX // 4
 """A character is at most 4 bytes."""

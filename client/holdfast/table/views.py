@@ -8,12 +8,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from .blocking import holds_before
-from .closed_views import closed_view
-from .outcomes import Blocker, Durations, Explanation, LockView, WaiterView
-from .records import Queue, Waiter
-from .state import State
-from .table import holders
+from holdfast.table.closed_views import closed_view
+from holdfast.table.deadlocks import holds_before
+from holdfast.table.outcomes import Blocker, Durations, Explanation, LockView, WaiterView
+from holdfast.table.records import Queue, Waiter
+from holdfast.table.state import State
+from holdfast.table.table import holders
 
 WAITERS_EXPLAINED_MAX: Final = 100
 """The head of a queue explains it; everybody behind waits for the same."""

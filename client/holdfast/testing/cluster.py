@@ -17,8 +17,8 @@ from holdfast.blocking import Client
 from holdfast.blocking.callbacks import on_a_thread
 from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, Settings, settings_of
 from holdfast.options import hooks_of
-from holdfast.stores.memory_calls import MemoryTransport
-from holdfast.stores.memory_node import MemoryNode
+from holdfast.stores.memory.node import MemoryNode
+from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START, VirtualClock, VirtualTime
 from holdfast.testing.link import PATHS, Line, Link, Loss
 from holdfast.wire import MS_PER_SECOND

@@ -27,7 +27,7 @@ from holdfast_coordinator.config import bounds, exposure, http_settings
 from holdfast_coordinator.config import file as config_file
 from holdfast_coordinator.config import nodes as config_nodes
 from holdfast_coordinator.config import quotas as config_quotas
-from holdfast_coordinator.config import walk as config_walk
+from holdfast_coordinator.config import setting_paths as config_walk
 from holdfast_coordinator.config.exposure import INSECURE as INSECURE
 from holdfast_coordinator.config.file import (
     NodeFile,

@@ -137,7 +137,7 @@ def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) ->
     if reason is None:
         return []
     return [
-        f"{certificate}: clients on Python 3.13 and later refuse it: {reason}. docs/security.md has commands that make "
+        f"{certificate}: clients on Python 3.13 and later refuse it: {reason}. docs/operations/security.md has commands that make "
         "certificates for every client"
     ]
 

@@ -14,8 +14,8 @@ import yaml
 
 from holdfast.reading import small_files, spelling, text_encoding
 from holdfast.reading.text_encoding import NotText
+from holdfast_coordinator.config import setting_paths as config_walk
 from holdfast_coordinator.config import values as config_values
-from holdfast_coordinator.config import walk as config_walk
 from holdfast_coordinator.config import yaml_errors
 from holdfast_coordinator.config.types import ConfigError, did_you_mean
 

@@ -1,4 +1,4 @@
-"""docs/configuration.md, made from the structs of cluster.yml: `python -m holdfast_coordinator.config.page`.
+"""docs/reference/configuration.md, made from the structs of cluster.yml: `python -m holdfast_coordinator.config.page`.
 
 Rule: names, types and defaults come from the code; SETTINGS adds the explanations. A setting that is not in SETTINGS is described
 by the docstring below it, in the struct of its section or, for the outermost settings, in `ClusterConfig`. A setting without
@@ -24,7 +24,7 @@ from holdfast.table import INCARNATION_MAX, Limits
 from holdfast.table.levels import HIGHEST, LOWEST
 from holdfast_coordinator import config
 from holdfast_coordinator.config import bounds
-from holdfast_coordinator.config import walk as config_walk
+from holdfast_coordinator.config import setting_paths as config_walk
 from holdfast_coordinator.config.exposure import INSECURE
 from holdfast_coordinator.config.nodes import NODES_MAX
 from holdfast_coordinator.config.quotas import QUOTAS_MAX
@@ -35,7 +35,7 @@ from holdfast_coordinator.config.types import NAME_RULE
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast_coordinator.config.walk import Field
+    from holdfast_coordinator.config.setting_paths import Field
 
 
 @dataclass(frozen=True, slots=True)

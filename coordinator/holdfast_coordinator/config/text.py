@@ -1,4 +1,4 @@
-"""The prose of docs/configuration.md around the tables that `page` makes. Text only."""
+"""The prose of docs/reference/configuration.md around the tables that `page` makes. Text only."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 BEFORE: Final = """\
 # Configuration
 
-<!-- Made by `python -m holdfast_coordinator.config.page > docs/configuration.md`. A test compares it with the code. -->
+<!-- Made by `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`. A test compares it with the code. -->
 
 All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFIG`).
 

@@ -6,7 +6,7 @@ handlers are by noun (`sessions`, `locks`, `history`, `events`, `cluster`), and 
 application and its socket. Nothing here knows Raft: a node is a `NodePort`.
 """
 
-from holdfast_coordinator.http.app import (
+from holdfast_coordinator.http.server.app import (
     HttpFailure,
     HttpServer,
     create_app,
@@ -14,7 +14,7 @@ from holdfast_coordinator.http.app import (
     openapi_document,
     start_http,
 )
-from holdfast_coordinator.http.metrics import Metrics
+from holdfast_coordinator.http.server.metrics import Metrics
 
 __all__ = [
     "HttpFailure",

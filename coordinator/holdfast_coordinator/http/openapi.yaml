@@ -690,7 +690,7 @@ paths:
       description: |
         Binary messages, each a msgpack array of operations, or of answers: acquires, releases, renewals and the like, many to a message, each
         under a number of the client's, answered in any order. Lost leases are pushed. It supports the same calls at a fraction of their cost;
-        docs/stream.md describes every field. If the connection breaks, repeat the request with the same `request_id`, `token` or `session`, here
+        docs/reference/stream.md describes every field. If the connection breaks, repeat the request with the same `request_id`, `token` or `session`, here
         or at another node.
       responses:
         "101": {description: "The connection is a WebSocket now; the node sends the first message."}

@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.table.codec import Addressed, Encoded, encode_batch
 from holdfast.table.levels import LOWEST
-from holdfast_coordinator.node.gathering import Gathering
+from holdfast_coordinator.node.batch_delay import Gathering
 
 ELAPSED_MS_MAX: Final = 500
 """The most that one entry may count. If the leader stalls for longer, the rest is dropped: that lengthens leases and shortens

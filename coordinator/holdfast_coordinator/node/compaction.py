@@ -13,8 +13,8 @@ from typing import Any
 
 from holdfast.table import Limits, Machine, Quota, decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast_coordinator.raft import compactor, snapshots
-from holdfast_coordinator.raft.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.snapshot import compactor, snapshots
 
 
 def command() -> tuple[str, ...]:

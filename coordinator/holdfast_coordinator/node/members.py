@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.node.peer_levels import PeerLevels
     from holdfast_coordinator.node.types import AddressBook
-    from holdfast_coordinator.raft.configuration import Member
+    from holdfast_coordinator.raft.membership.configuration import Member
     from holdfast_coordinator.raft.ports import EnginePort
 
 log = structlog.get_logger("holdfast.node")

@@ -49,7 +49,7 @@ from holdfast_coordinator.node.types import (
     removed,
 )
 from holdfast_coordinator.raft import EngineFailure
-from holdfast_coordinator.raft.configuration import Member
+from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import UNFINISHED, EnginePort, PayloadReader, Unfinished
 
 log = structlog.get_logger("holdfast.node")

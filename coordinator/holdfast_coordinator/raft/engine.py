@@ -25,22 +25,18 @@ from holdfast_coordinator.config.certificates import (
     CertificateError,
     Certificates,
 )
-from holdfast_coordinator.raft.asked_node import AskedNode
-from holdfast_coordinator.raft.compaction import Compactor
-from holdfast_coordinator.raft.configuration import Member
-from holdfast_coordinator.raft.datadir import DataDirectory, check_limits
-from holdfast_coordinator.raft.directory_gate import DirectoryGate
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import ENTRY_OWN
+from holdfast_coordinator.raft.core.pysyncobj_adapter import check_seams
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.library import check_seams
-from holdfast_coordinator.raft.member_changes import CHANGE_SECONDS, MemberChanges
-from holdfast_coordinator.raft.messages import ENTRY_OWN
-from holdfast_coordinator.raft.operator_calls import OperatorCalls
-from holdfast_coordinator.raft.peer_connection import SEND_BUFFER_HIGH_BYTES, TransportConfig
-from holdfast_coordinator.raft.peers import (
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.directory_gate import DirectoryGate
+from holdfast_coordinator.raft.membership.member_changes import CHANGE_SECONDS, MemberChanges
+from holdfast_coordinator.raft.membership.operator_calls import OperatorCalls
+from holdfast_coordinator.raft.membership.operator_port import AskedNode
+from holdfast_coordinator.raft.membership.peers import (
     NEW_DIRECTORY,
     NEWCOMER,
     Known,
@@ -48,19 +44,26 @@ from holdfast_coordinator.raft.peers import (
     advice,
 )
 from holdfast_coordinator.raft.ports import StorageStatus
-from holdfast_coordinator.raft.snapshots import (
+from holdfast_coordinator.raft.snapshot.compaction import Compactor
+from holdfast_coordinator.raft.snapshot.snapshots import (
     Header,
     SnapshotInfo,
     SnapshotReader,
     SnapshotStore,
     encode_header,
 )
-from holdfast_coordinator.raft.transport import Network
+from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.transport.peer_connection import (
+    SEND_BUFFER_HIGH_BYTES,
+    TransportConfig,
+)
+from holdfast_coordinator.raft.transport.peer_network import Network
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from holdfast_coordinator.raft.messages import Message
+    from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.ports import Host
 
 JOURNAL_TIMER_SECONDS = 1.0

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.config.certificates import (
     CertificateFiles,
 )
-from holdfast_coordinator.raft.compaction import CompactionConfig
-from holdfast_coordinator.raft.configuration import Member
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.frames import NAME_BYTES_MAX
-from holdfast_coordinator.raft.peers import (
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.peers import (
     DIGEST_BYTES,
 )
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
+from holdfast_coordinator.raft.transport.frames import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.compaction import CompactionStats
+from holdfast_coordinator.raft.snapshot.compaction import CompactionStats
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.kernel import KernelStats
-    from holdfast_coordinator.raft.peer_connection import TransportStats
+    from holdfast_coordinator.raft.core.kernel import KernelStats
+    from holdfast_coordinator.raft.transport.peer_connection import TransportStats
 
 
 class EngineStats:

@@ -12,17 +12,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.library import FOLLOWER, LEADER
-from holdfast_coordinator.raft.messages import ENTRY_OWN, Ack, Append
+from holdfast_coordinator.raft.core.messages import ENTRY_OWN, Ack, Append
+from holdfast_coordinator.raft.core.pysyncobj_adapter import FOLLOWER, LEADER
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.admission import Admission
-    from holdfast_coordinator.raft.election import Election
-    from holdfast_coordinator.raft.follower import Follower
-    from holdfast_coordinator.raft.replica import Replica
-    from holdfast_coordinator.raft.replication import Replication
+    from holdfast_coordinator.raft.core.election import Election
+    from holdfast_coordinator.raft.core.follower import Follower
+    from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.core.replication import Replication
+    from holdfast_coordinator.raft.membership.admission import Admission
 
 
 class Ordinary:

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.raft.configuration import Member
+    from holdfast_coordinator.raft.membership.configuration import Member
 
 
 @dataclass(frozen=True, slots=True)

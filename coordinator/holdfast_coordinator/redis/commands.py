@@ -44,7 +44,7 @@ def execute(view: View, arguments: list[bytes]) -> Reply:
             raise CommandError(f"ERR {_INSTEAD[name]}")
         raise CommandError(
             f"ERR unknown command '{shown(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
-            "them), not other data; docs/redis-port.md lists what it knows"
+            "them), not other data; docs/guide/redis-port.md lists what it knows"
         )
     command, count_min, count_max = found
     if not count_min <= len(arguments) - 1 <= count_max:

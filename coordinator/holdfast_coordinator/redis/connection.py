@@ -15,7 +15,7 @@ import structlog
 
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.redis.commands import COMMANDS, exactly, execute, integer, release, shown
-from holdfast_coordinator.redis.introduction import ASKED, Introduction
+from holdfast_coordinator.redis.handshake import ASKED, Introduction
 from holdfast_coordinator.redis.protocol import (
     NO_ARRAY,
     OK,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import Unknown
-    from holdfast_coordinator.redis.together import Call
+    from holdfast_coordinator.redis.request_batcher import Call
     from holdfast_coordinator.redis.view import Caller
 
 _log = structlog.get_logger("holdfast.redis")

@@ -19,20 +19,20 @@ from holdfast.protocol.problems import Problem
 from holdfast.table.operations import Acquire, Barrier
 from holdfast.table.outcomes import Closed, Granted, Overloaded, Refused
 from holdfast.wire import Code
-from holdfast_coordinator.http.rates import ask_rates
+from holdfast_coordinator.http.server.rate_limits import ask_rates
 from holdfast_coordinator.node.applied_table import HalfApplied
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.protocol import Reply
+from holdfast_coordinator.redis.request_batcher import Together
 from holdfast_coordinator.redis.scripts import Scripts
-from holdfast_coordinator.redis.together import Together
 from holdfast_coordinator.redis.view import Caller, CommandError, View
 
 if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.http.metrics import Metrics
-    from holdfast_coordinator.http.rates import Rates
+    from holdfast_coordinator.http.server.metrics import Metrics
+    from holdfast_coordinator.http.server.rate_limits import Rates
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.redis.together import Call
+    from holdfast_coordinator.redis.request_batcher import Call
 
 TRIES_MAX: Final = 10
 """Each is lost to somebody who changed the same lock in the milliseconds between."""

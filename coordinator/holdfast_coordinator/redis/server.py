@@ -10,11 +10,11 @@ import itertools
 import os
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.http.app import SESSION_ID_BYTES
-from holdfast_coordinator.http.connections import Guest, Listener, peer_of
+from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
+from holdfast_coordinator.http.server.connections import Guest, Listener, peer_of
 from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.introduction import Introduction
-from holdfast_coordinator.redis.keeper import keep
+from holdfast_coordinator.redis.handshake import Introduction
+from holdfast_coordinator.redis.lease_renewal import keep
 from holdfast_coordinator.redis.requests import Requests
 from holdfast_coordinator.redis.signals import Signals
 from holdfast_coordinator.redis.stream import Stream

@@ -15,7 +15,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.protocol.wrong_port import refusal
-from holdfast_coordinator.http.connections import Guest
+from holdfast_coordinator.http.server.connections import Guest
 from holdfast_coordinator.redis.protocol import (
     Answer,
     Failure,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import Unknown
     from holdfast_coordinator.redis.connection import Client
-    from holdfast_coordinator.redis.together import Call, Together
+    from holdfast_coordinator.redis.request_batcher import Call, Together
     from holdfast_coordinator.redis.view import Caller
 
 READ_BYTES: Final = 16 * 1024

@@ -1,5 +1,5 @@
 # Alerts for a Holdfast cluster. The nodes are scraped as job "holdfast", and each target has a label `cluster` (any value; without it
-# all nodes count as one cluster). docs/runbook.md has a section for each alert; promtool tests them with alerts_test.yml.
+# all nodes count as one cluster). docs/operations/runbook.md has a section for each alert; promtool tests them with alerts_test.yml.
 #
 # Counters of locks (grants, expiries, holds) are replicated: every node tells the same, so they are joined by max, never by sum.
 groups:
@@ -11,14 +11,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node of {{ $labels.cluster }} knows a leader. Nothing is granted, renewed or released.
-          runbook: docs/runbook.md#holdfastnoleader
+          runbook: docs/operations/runbook.md#holdfastnoleader
       - alert: HoldfastNodeDown
         expr: up{job="holdfast"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer."
-          runbook: docs/runbook.md#holdfastnodedown
+          runbook: docs/operations/runbook.md#holdfastnodedown
       - alert: HoldfastMajorityAtRisk
         # So many nodes serve that the loss of one more stops the cluster. One node alone is always there, and alerts of nothing.
         expr: >-
@@ -29,34 +29,34 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.cluster }} serve: one more lost, and nothing is granted."
-          runbook: docs/runbook.md#holdfastmajorityatrisk
+          runbook: docs/operations/runbook.md#holdfastmajorityatrisk
       - alert: HoldfastNodeNotReady
         expr: holdfast_ready == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs and takes no callers."
-          runbook: docs/runbook.md#holdfastnodenotready
+          runbook: docs/operations/runbook.md#holdfastnodenotready
       - alert: HoldfastTwoLeaders
         expr: sum by (cluster) (holdfast_raft_leader) > 1
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.cluster }} take themselves for the leader."
-          runbook: docs/runbook.md#holdfasttwoleaders
+          runbook: docs/operations/runbook.md#holdfasttwoleaders
       - alert: HoldfastLeaderChanges
         expr: max by (cluster) (increase(holdfast_raft_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }} has changed its leader {{ $value | humanize }} times in a quarter of an hour."
-          runbook: docs/runbook.md#holdfastleaderchanges
+          runbook: docs/operations/runbook.md#holdfastleaderchanges
       - alert: HoldfastVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (holdfast_build_info)) > 1
         for: 2h
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }} runs {{ $value }} versions: an upgrade was left half done."
-          runbook: docs/runbook.md#holdfastversionsdiffer
+          runbook: docs/operations/runbook.md#holdfastversionsdiffer
 
   - name: holdfast-callers
     rules:
@@ -66,20 +66,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }} turns callers away: {{ $labels.reason }}, {{ $value | humanize }} a second."
-          runbook: docs/runbook.md#holdfastrefusing
+          runbook: docs/operations/runbook.md#holdfastrefusing
       - alert: HoldfastUnknownOutcomes
         expr: sum by (cluster) (rate(holdfast_rejected_total{reason="unknown_outcome"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Callers of {{ $labels.cluster }} do not learn what became of their requests.
-          runbook: docs/runbook.md#holdfastunknownoutcomes
+          runbook: docs/operations/runbook.md#holdfastunknownoutcomes
       - alert: HoldfastInternalErrors
         expr: sum by (cluster, instance) (increase(holdfast_rejected_total{reason="internal"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has answered a request with an internal error; its log says where."
-          runbook: docs/runbook.md#holdfastinternalerrors
+          runbook: docs/operations/runbook.md#holdfastinternalerrors
       - alert: HoldfastRenewalsSlow
         # A client renews at a third of its TTL, ten seconds by default. Seconds for a renewal are leases about to end.
         expr: >-
@@ -89,34 +89,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: One renewal of a hundred takes {{ $value | humanizeDuration }} in {{ $labels.cluster }}.
-          runbook: docs/runbook.md#holdfastrenewalsslow
+          runbook: docs/operations/runbook.md#holdfastrenewalsslow
       - alert: HoldfastLeasesExpire
         expr: max by (cluster) (rate(holdfast_lease_expired_total[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} holds a second of {{ $labels.cluster }} end because nobody renews them."
-          runbook: docs/runbook.md#holdfastleasesexpire
+          runbook: docs/operations/runbook.md#holdfastleasesexpire
       - alert: HoldfastLimitReached
         expr: sum by (cluster, limit) (rate(holdfast_limit_reached_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }} refuses requests for its limit {{ $labels.limit }}."
-          runbook: docs/runbook.md#holdfastlimitreached
+          runbook: docs/operations/runbook.md#holdfastlimitreached
       - alert: HoldfastKeysInDoubt
         expr: max by (cluster) (holdfast_closed_keys{by="in_doubt"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} keys of {{ $labels.cluster }} wait for somebody to decide what became of their work."
-          runbook: docs/runbook.md#holdfastkeysindoubt
+          runbook: docs/operations/runbook.md#holdfastkeysindoubt
       - alert: HoldfastDeadlocks
         expr: max by (cluster) (increase(holdfast_deadlocks_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: Programs of {{ $labels.cluster }} take the same keys in different orders; the cluster has refused to let them deadlock.
-          runbook: docs/runbook.md#holdfastdeadlocks
+          runbook: docs/operations/runbook.md#holdfastdeadlocks
 
   - name: holdfast-machines
     rules:
@@ -128,33 +128,33 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.instance }} needs {{ $value | humanizeDuration }} to make a record durable.
-          runbook: docs/runbook.md#holdfastdiskslow
+          runbook: docs/operations/runbook.md#holdfastdiskslow
       - alert: HoldfastApplyLag
         expr: holdfast_raft_commit_lag_entries > 1000
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind what is committed."
-          runbook: docs/runbook.md#holdfastapplylag
+          runbook: docs/operations/runbook.md#holdfastapplylag
       - alert: HoldfastSnapshotsFail
         expr: increase(holdfast_snapshots_total{outcome="failed"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot take a snapshot; its journal grows."
-          runbook: docs/runbook.md#holdfastsnapshotsfail
+          runbook: docs/operations/runbook.md#holdfastsnapshotsfail
       - alert: HoldfastJournalGrows
         expr: holdfast_journal_bytes > 1e9
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The journal of {{ $labels.instance }} has {{ $value | humanize1024 }}B; a restart replays it.
-          runbook: docs/runbook.md#holdfastjournalgrows
+          runbook: docs/operations/runbook.md#holdfastjournalgrows
       - alert: HoldfastPeersRefused
         expr: sum by (cluster, instance, reason) (increase(holdfast_raft_frames_rejected_total[15m])) > 10
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses what comes to its Raft port: {{ $labels.reason }}."
-          runbook: docs/runbook.md#holdfastpeersrefused
+          runbook: docs/operations/runbook.md#holdfastpeersrefused
       - alert: HoldfastDiskNearlyFull
         # A journal and two snapshots at the default limits need half of it.
         expr: holdfast_disk_free_bytes < 1e9
@@ -162,18 +162,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its data; at 0 it stops."
-          runbook: docs/runbook.md#holdfastdisknearlyfull
+          runbook: docs/operations/runbook.md#holdfastdisknearlyfull
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_not_after_seconds - time() < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.use }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook: docs/runbook.md#holdfastcertificateexpires
+          runbook: docs/operations/runbook.md#holdfastcertificateexpires
       - alert: HoldfastFilesNearTheLimit
         expr: process_open_fds{job="holdfast"} / process_max_fds{job="holdfast"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its files open; every caller is one."
-          runbook: docs/runbook.md#holdfastfilesnearthelimit
+          runbook: docs/operations/runbook.md#holdfastfilesnearthelimit

@@ -1,7 +1,7 @@
 # Values of the chart. values.schema.json refuses names that are not here.
 
 # Nodes. Three survive the loss of one, five of two. One is for trying out: it is not available when its machine is not. The number can be
-# changed while the cluster serves (docs/deployment.md).
+# changed while the cluster serves (docs/operations/deployment.md).
 replicas: 3
 
 # The Job that adds new pods to the cluster.
@@ -31,8 +31,8 @@ secret:
   existingSecret: ""
   key: cluster-secret
 
-# Further settings of cluster.yml, as they stand there (docs/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
-# REQUIRED among them: `access`, who may call (docs/security.md); or `insecure`, word for word, where everybody may.
+# Further settings of cluster.yml, as they stand there (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
+# REQUIRED among them: `access`, who may call (docs/operations/security.md); or `insecure`, word for word, where everybody may.
 settings: {}
 
 # Files for those settings, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]

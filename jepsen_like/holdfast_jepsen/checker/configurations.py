@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.messages import ENTRY_MEMBERS, parse_members
+from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS, parse_members
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from holdfast_coordinator.raft.configuration import Configuration
+    from holdfast_coordinator.raft.membership.configuration import Configuration
 
 
 class Configurations:

@@ -15,9 +15,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table.outcomes import Granted, Queued
-from holdfast_coordinator.raft import shield
-from holdfast_coordinator.raft.library import LEADER
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     ENTRY_MEMBERS,
     Ack,
@@ -26,6 +25,7 @@ from holdfast_coordinator.raft.messages import (
     VoteRequest,
     parse_admission,
 )
+from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_jepsen.checker.configurations import Configurations
 from holdfast_jepsen.checker.pasts import Pasts
 from holdfast_jepsen.sim.world import SECOND
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from holdfast.table import Origin
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.raft.configuration import Configuration
+    from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_jepsen.reference.referee import Referee
     from holdfast_jepsen.sim.ports import Engine, Machine
 
@@ -177,7 +177,7 @@ class RaftInvariants:
 
     def forget(self, name: str) -> None:
         """Its disk was lost, and with it what it had promised. Its votes it must not give again all the same, unless in a term
-        after that of its admission, where nobody can win by the lost one any more (docs/engine.md has the proof)."""
+        after that of its admission, where nobody can win by the lost one any more (docs/internals/engine.md has the proof)."""
         self._nodes[name] = _Node(lost=self._nodes[name].durable)
         self.admitted_in.pop(name, None)
         for node, term in list(self.votes):

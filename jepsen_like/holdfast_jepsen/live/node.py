@@ -36,7 +36,7 @@ def serve(around: Around) -> None:
 
         clock.disturb(*around.clock)
     if around.has_power:
-        from holdfast_coordinator.raft import datadir
+        from holdfast_coordinator.raft.storage import datadir
         from holdfast_jepsen.live.power import VolatileDisk
 
         vars(datadir)["OsDisk"] = VolatileDisk

@@ -1,7 +1,7 @@
 """A disk that kill -9 can take the power from: what a node writes stays in its process until the node has synced it.
 
 Rules:
-* It is an adapter of the product's own port (raft/disk.py) over real files. Bytes and sizes reach a file when that file is
+* It is an adapter of the product's own port (raft/storage/disk.py) over real files. Bytes and sizes reach a file when that file is
   synced, names reach the directory when that is: only then come the real writes and the real sync. So a killed process loses
   what was never synced, and all of it. Any subset of it, torn writes and syncs that fail are for the simulator.
 * What is held back is counted beside the directory, so that whoever ended the process knows what was lost.
@@ -15,12 +15,12 @@ import os
 import time
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.raft.disk import OsDisk
+from holdfast_coordinator.raft.storage.disk import OsDisk
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from holdfast_coordinator.raft.disk import OsDirectory, OsFile
+    from holdfast_coordinator.raft.storage.disk import OsDirectory, OsFile
 
 SYNC_SECONDS: Final = 0.005
 """A sync takes so long, as on a hard disk: long enough for the power to go in the middle of one."""

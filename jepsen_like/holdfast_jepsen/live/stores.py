@@ -220,7 +220,7 @@ class RedisPair:
 
     async def _free_keys(self, name: str) -> set[str]:
         """Those that were held once, as this server knows it."""
-        from holdfast.stores.redis_scripts import PREFIX
+        from holdfast.stores.redis.scripts import PREFIX
 
         return set(await self._ask(name, "ZRANGE", f"{PREFIX}ended", "0", "-1"))
 

@@ -37,9 +37,9 @@ FILES: Final = (
 )
 LEFT_OUT: Final = {
     f"{TABLE}/invariants.py": "checks the table in tests, and runs in no product",
-    f"{RAFT}/inmem.py": "a transport for tests",
-    f"{RAFT}/memory_disk.py": "the disk of tests and of the simulator",
-    f"{RAFT}/scripted.py": "an engine for tests",
+    f"{RAFT}/testing/memory_cluster.py": "a transport for tests",
+    f"{RAFT}/testing/memory_disk.py": "the disk of tests and of the simulator",
+    f"{RAFT}/testing/scripted.py": "an engine for tests",
 }
 """With why."""
 SOCKETS_AND_FILES: Final = frozenset(
@@ -56,16 +56,16 @@ SOCKETS_AND_FILES: Final = frozenset(
 DANGER: Final = {
     f"{TABLE}/views.py": 2,
     f"{TABLE}/closed_views.py": 2,
-    f"{TABLE}/blocking.py": 1,
+    f"{TABLE}/deadlocks.py": 1,
     f"{TABLE}/quotas.py": 1,
     f"{TABLE}/refusals.py": 2,
     f"{TABLE}/validation.py": 2,
-    f"{RAFT}/tls.py": 2,
-    f"{RAFT}/rejections.py": 2,
-    f"{RAFT}/journal_reader.py": 2,
-    f"{RAFT}/offline.py": 2,
+    f"{RAFT}/transport/tls.py": 2,
+    f"{RAFT}/transport/rejections.py": 2,
+    f"{RAFT}/storage/journal_reader.py": 2,
+    f"{RAFT}/storage/verification.py": 2,
     f"{RAFT}/engine.py": 1,
-    f"{RAFT}/transport.py": 1,
+    f"{RAFT}/transport/peer_network.py": 1,
 }
 """All others: 0."""
 

@@ -1,4 +1,4 @@
-"""What may be asked at all: the ranges of docs/http.md, each looked at in full, whatever is usual."""
+"""What may be asked at all: the ranges of docs/guide/http.md, each looked at in full, whatever is usual."""
 
 from __future__ import annotations
 

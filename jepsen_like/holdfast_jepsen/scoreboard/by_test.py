@@ -2,7 +2,7 @@
 
 Rule: the test passes on the product as it is, and fails while the mutant is in place; both are tried, in processes of their own. A
 test that breaks, of a TypeError for instance, has found nothing: the mutant does not fit the product any more.
-What is impossible in our use (docs/engine.md says why) has no mutant: its test watches that it stays so.
+What is impossible in our use (docs/internals/engine.md says why) has no mutant: its test watches that it stays so.
 
 The mutation is put in place by `under_mutant`, a plugin of pytest, before the test is imported.
 """
@@ -20,23 +20,26 @@ from typing import TYPE_CHECKING, Any
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
 from holdfast_coordinator.node.forwarding import Forwarding
-from holdfast_coordinator.raft import library, messages, recovery, segments, shield
-from holdfast_coordinator.raft.apply import Applier
-from holdfast_coordinator.raft.election import Election
+from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.core.apply import Applier
+from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.messages import Ack
+from holdfast_coordinator.raft.core.replica import Replica
+from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.engine import Engine
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.membership import Membership
-from holdfast_coordinator.raft.messages import Ack
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.ordinary import Ordinary
-from holdfast_coordinator.raft.replica import Replica
-from holdfast_coordinator.raft.replication import Replication
-from holdfast_coordinator.raft.snapshots import SnapshotStore, SnapshotWriter, file_name
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter, file_name
+from holdfast_coordinator.raft.storage import recovery, segments
+from holdfast_coordinator.raft.storage.journal import Journal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from holdfast_coordinator.raft.messages import VoteRequest
+    from holdfast_coordinator.raft.core.messages import VoteRequest
 
 ROOT = Path(__file__).parents[3]
 """Of the source tree: the tests are not part of an installation."""

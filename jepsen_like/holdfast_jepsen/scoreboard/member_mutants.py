@@ -8,15 +8,15 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_coordinator.raft import compactor
-from holdfast_coordinator.raft.configuration import Configuration, Electorate
-from holdfast_coordinator.raft.membership import Membership
+from holdfast_coordinator.raft.membership.configuration import Configuration, Electorate
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_jepsen.faults.plan import CHANGES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.configuration import Member
+    from holdfast_coordinator.raft.membership.configuration import Member
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Mutants: the product with one cure, or one guarantee, taken away. The harness has to find every one.
 
 Rule: a mutant changes a single decision, from outside, for the time of a run, and gives it back. D numbers are those
-of the audit of pysyncobj (docs/engine.md), G numbers the guarantees of ARCHITECTURE.md.
+of the audit of pysyncobj (docs/internals/engine.md), G numbers the guarantees of ARCHITECTURE.md.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
 from holdfast.table.records import Closure, Phase
 from holdfast_coordinator.node.peer_levels import PeerLevels
-from holdfast_coordinator.raft import frames, recovery, segments, shield
-from holdfast_coordinator.raft.election import Election
-from holdfast_coordinator.raft.journal import Journal
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.memory_disk import MemoryFile
-from holdfast_coordinator.raft.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.membership.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.storage import recovery, segments
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
+from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.scoreboard.member_mutants import RULES
 from holdfast_jepsen.scoreboard.once_mutants import CHANGES
 from holdfast_jepsen.sim.client import SimClient, SimTransport

@@ -1,4 +1,4 @@
-"""For each deviation of the audit, a test that shows the unchanged pysyncobj failing, under the schedule of docs/engine.md."""
+"""For each deviation of the audit, a test that shows the unchanged pysyncobj failing, under the schedule of docs/internals/engine.md."""
 
 from __future__ import annotations
 

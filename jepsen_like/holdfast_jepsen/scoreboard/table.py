@@ -38,7 +38,7 @@ SECONDS_MAX = 600.0
 HEAD = """\
 # The scoreboard
 
-Written by `holdfast-jepsen scoreboard --starts {starts} --table docs/scoreboard.md`.
+Written by `holdfast-jepsen scoreboard --starts {starts} --table docs/internals/scoreboard.md`.
 What it means: [How Holdfast is tested](testing.md).
 Seeds, and seconds of one core, are medians over {starts} hunts that begin at different seeds; beside them the slowest hunt.
 A row that is found by a test says which (one process, with the start of its interpreter). `stock`: the unchanged pysyncobj

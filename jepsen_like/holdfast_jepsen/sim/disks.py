@@ -10,12 +10,12 @@ import errno
 import os
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Write
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.memory_disk import Effect, Step
+    from holdfast_coordinator.raft.testing.memory_disk import Effect, Step
     from holdfast_jepsen.sim.rng import Rng
 
 WRITES = ("write", "reserve", "create")

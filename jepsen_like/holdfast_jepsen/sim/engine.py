@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft import compactor
-from holdfast_coordinator.raft.compaction import CompactionConfig, Compactor
-from holdfast_coordinator.raft.configuration import Member
-from holdfast_coordinator.raft.datadir import DataDirectory
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.peers import PeerBook
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.peers import PeerBook
 from holdfast_coordinator.raft.ports import StorageStatus
-from holdfast_coordinator.raft.snapshots import SnapshotInfo, SnapshotStore
+from holdfast_coordinator.raft.snapshot import compactor
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.sim.network import Network
 from holdfast_jepsen.sim.watched_journal import WatchedJournal
 from holdfast_jepsen.sim.world import SECOND, Actor, cancel
@@ -29,9 +29,9 @@ from holdfast_jepsen.sim.world import SECOND, Actor, cancel
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_coordinator.raft.compactor import Job
-    from holdfast_coordinator.raft.messages import Message
+    from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.snapshot.compactor import Job
     from holdfast_jepsen.sim.server import Server
     from holdfast_jepsen.sim.world import Entry
 

@@ -15,8 +15,8 @@ from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.access import EVERYBODY
-from holdfast_coordinator.http import stream_frames
-from holdfast_coordinator.http.calls import Calls
+from holdfast_coordinator.http.routes.calls import Calls
+from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
     from holdfast.table import Limits, Machine

@@ -13,8 +13,8 @@ from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table.levels import HIGHEST
-from holdfast_coordinator.raft.configuration import is_majority
 from holdfast_coordinator.raft.errors import AdminRefused
+from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.engine import place_of
 from holdfast_jepsen.sim.health import KEEPS_AFTER, Health
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Sequence
 
-    from holdfast_coordinator.raft.kernel import Kernel
+    from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.sim.world import Actor, World
 
 VOTERS_MIN = 2

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast_coordinator.raft.messages import (
+from holdfast_coordinator.raft.core.messages import (
     PreVote,
     PreVoteRequest,
     SnapshotChunk,

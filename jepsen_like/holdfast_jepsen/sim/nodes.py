@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.peers import ACCEPTED
+from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_jepsen.checker.raft_invariants import RaftInvariants
 from holdfast_jepsen.history import History
 from holdfast_jepsen.sim.gateway import Gateway

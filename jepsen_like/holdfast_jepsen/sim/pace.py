@@ -18,15 +18,11 @@ from typing import TYPE_CHECKING, Any
 from holdfast.sessions import lease
 from holdfast.table import machine
 from holdfast_coordinator.node import batcher, forwarding, node, orphans, submissions
-from holdfast_coordinator.raft import (
-    engine,
-    leadership_transfer,
-    member_changes,
-    operator_calls,
-    peer_connection,
-    replication,
-    transport,
-)
+from holdfast_coordinator.raft import engine
+from holdfast_coordinator.raft.core import leadership_transfer, replication
+from holdfast_coordinator.raft.membership import member_changes, operator_calls
+from holdfast_coordinator.raft.transport import peer_connection
+from holdfast_coordinator.raft.transport import peer_network as transport
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

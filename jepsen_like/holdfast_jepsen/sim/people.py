@@ -43,7 +43,7 @@ NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
     {"terms": Terms(on_unclean="delay")},
     {"terms": Terms(delay_ms=1)},
 )
-"""Fields of an acquire that docs/http.md forbids."""
+"""Fields of an acquire that docs/guide/http.md forbids."""
 
 
 class People:

@@ -11,7 +11,7 @@ import itertools
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.http import Answer, NoAnswer, NotSent, Request
-from holdfast.connection.sent import Sent
+from holdfast.connection.pending_call import Sent
 from holdfast.protocol import stream_wire as numbers
 from holdfast_jepsen.workloads import recorder
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 if TYPE_CHECKING:
+    from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.errors import EngineFailure
-    from holdfast_coordinator.raft.journal import Journal
-    from holdfast_coordinator.raft.kernel import Kernel
-    from holdfast_coordinator.raft.peers import PeerBook
+    from holdfast_coordinator.raft.membership.peers import PeerBook
     from holdfast_coordinator.raft.ports import Host
-    from holdfast_coordinator.raft.snapshots import SnapshotStore
+    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+    from holdfast_coordinator.raft.storage.journal import Journal
     from holdfast_jepsen.sim.network import Network
     from holdfast_jepsen.sim.world import Actor, World
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.protocol import views
 from holdfast.protocol.problems import Problem
 from holdfast.table import Machine, check_invariants
-from holdfast_coordinator.raft.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import unwrap
 from holdfast_jepsen.history.history import Operation, Seen
 from holdfast_jepsen.sim.world import MILLISECOND
 

@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.introduction import Introduction
+from holdfast_coordinator.redis.handshake import Introduction
 from holdfast_coordinator.redis.protocol import RequestReader
 from holdfast_coordinator.redis.requests import Requests
 from holdfast_coordinator.redis.stream import Stream

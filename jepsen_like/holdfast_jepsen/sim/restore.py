@@ -18,8 +18,8 @@ from holdfast.table import Machine, begin_incarnation, check_invariants
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
 from holdfast.table.records import Phase
-from holdfast_coordinator.raft import seeding
-from holdfast_coordinator.raft.journal import Journal
+from holdfast_coordinator.raft.storage import seeding
+from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
 

@@ -16,10 +16,10 @@ from holdfast.table import Levels, Limits
 from holdfast.table.levels import KNOWN, LOWEST
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.node import Node
+from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.kernel import Kernel
-from holdfast_coordinator.raft.memory_disk import MemoryDisk, Step
-from holdfast_coordinator.raft.snapshots import PREFIX as SNAPSHOT_PREFIX
+from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
 from holdfast_jepsen.checker.watched_host import WatchedHost
 from holdfast_jepsen.sim import disks, redis_front
 from holdfast_jepsen.sim.front import Front, refused

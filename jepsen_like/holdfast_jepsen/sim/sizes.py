@@ -14,19 +14,17 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.sessions import session
-from holdfast.table import blocking, deadlines, event_log, history, scanning, steps, swept_heap
+from holdfast.table import deadlines, event_log, history, scanning, steps, swept_heap
+from holdfast.table import deadlocks as blocking
 from holdfast.table import snapshot as table_snapshot
 from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
-from holdfast_coordinator.node import batcher, forwarding, gathering, node, orphans
-from holdfast_coordinator.raft import (
-    apply,
-    library,
-    peer_connection,
-    replication,
-    snapshot_transfer,
-    snapshots,
-    transport,
-)
+from holdfast_coordinator.node import batch_delay as gathering
+from holdfast_coordinator.node import batcher, forwarding, node, orphans
+from holdfast_coordinator.raft.core import apply, replication
+from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.snapshot import snapshot_transfer, snapshots
+from holdfast_coordinator.raft.transport import peer_connection
+from holdfast_coordinator.raft.transport import peer_network as transport
 from holdfast_jepsen.reference.referee import Referee
 
 if TYPE_CHECKING:

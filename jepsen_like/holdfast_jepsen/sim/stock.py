@@ -30,11 +30,11 @@ from pysyncobj import SyncObj, SyncObjConf, journal, replicated, syncobj
 from pysyncobj.pickle import dumps, loads
 from pysyncobj.transport import Transport
 
-from holdfast_coordinator.raft.disk import TEMPORARY_SUFFIX, read_file
+from holdfast_coordinator.raft.core.pysyncobj_adapter import NEVER as NO_COMPACTION
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.library import NEVER as NO_COMPACTION
-from holdfast_coordinator.raft.library import Peer
-from holdfast_coordinator.raft.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.membership.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, read_file
 from holdfast_jepsen.sim import disks
 from holdfast_jepsen.sim.engine import DATA_DIR, SimEngine
 from holdfast_jepsen.sim.run import Variant
@@ -43,9 +43,9 @@ from holdfast_jepsen.sim.world import SECOND, cancel
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast_coordinator.raft.disk import Directory
-    from holdfast_coordinator.raft.memory_disk import Effect
     from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.storage.disk import Directory
+    from holdfast_coordinator.raft.testing.memory_disk import Effect
     from holdfast_jepsen.sim.rng import Rng
     from holdfast_jepsen.sim.server import Server, Settings
 

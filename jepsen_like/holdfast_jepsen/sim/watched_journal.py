@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.journal import Journal
+from holdfast_coordinator.raft.storage.journal import Journal
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.server import Server

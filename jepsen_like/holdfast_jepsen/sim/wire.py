@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from holdfast_coordinator.raft import frames, messages
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.transport import frames
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.rng import Rng

@@ -14,11 +14,11 @@ from unittest import mock
 
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft import engine as product
-from holdfast_coordinator.raft.compaction import CompactionConfig
-from holdfast_coordinator.raft.datadir import DataDirectory
+from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
-from holdfast_coordinator.raft.messages import Append
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.sim.engine import (
     DATA_DIR,
     RESERVE_BYTES,
@@ -32,8 +32,8 @@ from holdfast_jepsen.sim.watched_journal import WatchedJournal
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator, Sequence
 
-    from holdfast_coordinator.raft.configuration import Member
-    from holdfast_coordinator.raft.messages import Message
+    from holdfast_coordinator.raft.core.messages import Message
+    from holdfast_coordinator.raft.membership.configuration import Member
     from holdfast_coordinator.raft.ports import Host
     from holdfast_jepsen.sim.network import Network
     from holdfast_jepsen.sim.server import Server

@@ -15,8 +15,9 @@ import trustme
 
 from holdfast_coordinator import descriptors
 from holdfast_coordinator.config import HttpLimits
-from holdfast_coordinator.http import HttpServer, app, connections, start_http
-from holdfast_coordinator.http.connections import Doors, peer_of
+from holdfast_coordinator.http import HttpServer, start_http
+from holdfast_coordinator.http.server import app, connections
+from holdfast_coordinator.http.server.connections import Doors, peer_of
 from holdfast_coordinator.server_certificates import ServerCertificate, ServerFiles
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from holdfast.table.outcomes import Granted
-from holdfast_coordinator.http import connections
+from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.node.types import overloaded
 
 from ..access import (  # noqa: TID252 - tests are no package that is on the path

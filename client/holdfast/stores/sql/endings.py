@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.results.locks import Previous
 from holdfast.stores.base import Refusal, not_held
-from holdfast.stores.sql import key_rows, looking, outcomes, records
+from holdfast.stores.sql import key_rows, outcomes, records
+from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.migration import has_records, require_records
 from holdfast.stores.sql.notify import wake, wake_all
 from holdfast.stores.sql.session_calls import check_alive, session_of

@@ -30,7 +30,7 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.forgotten import first_fence
+from holdfast.stores.fence_recovery import first_fence
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import and_, bindparam, case, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
-from holdfast.stores.forgotten import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
+from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 from holdfast.stores.sql.schema import (
     locks,
     now_ms,

@@ -36,11 +36,10 @@ from holdfast.stores.base import (
     overloaded,
     session_gone,
 )
-from holdfast.stores.granted import GrantedHolds
+from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
     engines,
-    looking,
     migration,
     poolers,
     records,
@@ -49,6 +48,7 @@ from holdfast.stores.sql import (
     sweeping,
     transactions,
 )
+from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.engines import READS
 from holdfast.stores.threads import Threads
 from holdfast.stores.waiting import Queued, Wakes, decided

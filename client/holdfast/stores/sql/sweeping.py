@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import delete, func, or_, select, update
 
 from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
-from holdfast.stores.sql.looking import clock
 from holdfast.stores.sql.migration import has_records
+from holdfast.stores.sql.reads import clock
 from holdfast.stores.sql.records import delete_expired
 from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
 from holdfast.stores.sql.statements import is_alive

@@ -29,7 +29,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{- define "holdfast.config" -}}
 {{- if not (or .Values.settings.access .Values.settings.insecure) -}}
-{{- fail "settings.access is missing: say who may call (docs/security.md)" -}}
+{{- fail "settings.access is missing: say who may call (docs/operations/security.md)" -}}
 {{- end -}}
 {{- $nodes := list -}}
 {{- range $number := until (int .Values.replicas) -}}

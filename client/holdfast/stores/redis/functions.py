@@ -1,0 +1,197 @@
+"""The Lua at the start of every script of the store on Redis: its first write, sessions, holds and queues. `redis_scripts.py` has
+the calls.
+
+Rules:
+* A script takes effect as a whole or not at all. If the server refuses writes for reasons of its own (a replica, too few
+  replicas, a full disk, no memory), it does so at the first write of a script, and never later. So the first write changes
+  nothing, and its refusal is definite.
+* Renew, release, close and cancel work on a server that is out of memory: after a write that needs no memory, the others of a
+  script are accepted. An acquire is refused there, unless it repeats an earlier request.
+* If the row of a key names another token, it belongs to another holder: the store has lost this hold, and the script does not
+  change the row.
+* Tokens are text in responses and in stored outcomes, because the JSON of older servers keeps only 14 digits of a number.
+* No key has a TTL, so a server that evicts only keys with a TTL (`volatile-...`) keeps all of these.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
+from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
+
+PREFIX: Final = "{holdfast}:"
+"""The braces make all keys one slot, so that it also runs on one primary of a Redis Cluster."""
+EXPIRIES_A_SCRIPT: Final = 16
+"""Sessions that one script ends on the side: a mass death is spread over many calls."""
+
+_FIRST_WRITE: Final = """
+local P = KEYS[1]
+local call = redis.call
+local function refusal_of(...)
+  local answer = redis.pcall(...)
+  return type(answer) == 'table' and answer.err or nil
+end
+"""
+FREES: Final = (
+    _FIRST_WRITE
+    + """
+local refused = refusal_of('DEL', P .. 'nothing')
+if refused then return cjson.encode({refused = refused}) end
+"""
+)
+ADDS: Final = (
+    _FIRST_WRITE
+    + """
+-- Out of memory: what is new is refused where it would begin; the rest goes on.
+local full = refusal_of('ZADD', P .. 'nothing', 'XX', 0, '')
+local refused = full and refusal_of('DEL', P .. 'nothing')
+if refused then return cjson.encode({refused = refused}) end
+"""
+)
+
+FUNCTIONS: Final = f"""
+local time = call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local function text(number) return string.format('%.0f', number) end
+local function problem(code, detail, more)
+  more = more or {{}}
+  more.code, more.detail = code, detail
+  return cjson.encode(more)
+end
+local function gone(sid)
+  local ended = call('GET', P .. 'es:' .. sid)
+  if not ended then return problem('no_such_session', 'no session of this id is open', {{field = 'session'}}) end
+  local how = ended == 'released' and 'was closed' or 'has expired'
+  return problem('session_expired', 'the session ' .. how .. '; all it held has ended', {{ended = ended}})
+end
+
+local function request_of(sid, rid)
+  local raw = call('HGET', P .. 'r:' .. sid, rid)
+  return raw and cjson.decode(raw) or nil
+end
+local function keep_request(sid, rid, request) call('HSET', P .. 'r:' .. sid, rid, cjson.encode(request)) end
+
+-- Nobody holds it and nobody waits: it leaves the listing.
+local function tidy(key)
+  if call('HGET', P .. 'k:' .. key, 'ended') ~= '' and call('EXISTS', P .. 'q:' .. key) == 0 then
+    call('ZREM', P .. 'inuse', key)
+  end
+end
+local function drop_waiter(number, code, detail)
+  local w = call('HMGET', P .. 'w:' .. number, 'session', 'request', 'keys')
+  if not w[1] then return end
+  for _, key in ipairs(cjson.decode(w[3])) do
+    call('ZREM', P .. 'q:' .. key, number)
+    tidy(key)
+  end
+  call('SREM', P .. 'sw:' .. w[1], number)
+  call('DEL', P .. 'w:' .. number)
+  if code then
+    local request = request_of(w[1], w[2])
+    if request then
+      request.state, request.code, request.detail = 'refused', code, detail
+      keep_request(w[1], w[2], request)
+    end
+  end
+  return cjson.decode(w[3])
+end
+-- The first living waiter of a key, and how many there are.
+local function head(key)
+  while true do
+    local first = call('ZRANGE', P .. 'q:' .. key, 0, 0)[1]
+    if not first then return nil end
+    local deadline = call('HGET', P .. 'w:' .. first, 'deadline')
+    if deadline and tonumber(deadline) > now then return first end
+    if deadline then
+      drop_waiter(first, 'wait_timeout', 'waited in vain')
+    else
+      call('ZREM', P .. 'q:' .. key, first)
+    end
+  end
+end
+local function wake(keys)
+  for _, key in ipairs(keys) do
+    local first = head(key)
+    if first then call('PUBLISH', P .. 'wake', first) end
+  end
+end
+-- The keys of it that somebody waits for.
+local function end_hold(sid, token, ended)
+  local waited = {{}}
+  local raw = call('HGET', P .. 'sh:' .. sid, token)
+  if not raw then return waited end
+  local keys = cjson.decode(raw)
+  call('HDEL', P .. 'sh:' .. sid, token)
+  for _, key in ipairs(keys) do
+    local last = call('HGET', P .. 'k:' .. key, 'token')
+    if not last or last == token then
+      call('HSET', P .. 'k:' .. key, 'token', token, 'ended', ended)
+      call('ZADD', P .. 'ended', token, key)
+      if call('EXISTS', P .. 'q:' .. key) == 1 then
+        waited[#waited + 1] = key
+      else
+        call('ZREM', P .. 'inuse', key)
+      end
+    end
+  end
+  while call('ZCARD', P .. 'ended') > {PREVIOUS_REMEMBERED} do
+    local oldest = call('ZPOPMIN', P .. 'ended')
+    call('DEL', P .. 'k:' .. oldest[1])
+    call('SET', P .. 'horizon', oldest[2])
+  end
+  return waited
+end
+local function end_session(sid, ended)
+  local changed, released = {{}}, {{}}
+  for _, number in ipairs(call('SMEMBERS', P .. 'sw:' .. sid)) do
+    for _, key in ipairs(drop_waiter(number) or {{}}) do changed[#changed + 1] = key end
+  end
+  for _, token in ipairs(call('HKEYS', P .. 'sh:' .. sid)) do
+    for _, key in ipairs(end_hold(sid, token, ended)) do changed[#changed + 1] = key end
+    released[#released + 1] = token
+  end
+  call('ZREM', P .. 'deadlines', sid)
+  call('DEL', P .. 's:' .. sid, P .. 'sh:' .. sid, P .. 'sr:' .. sid, P .. 'sw:' .. sid, P .. 'r:' .. sid)
+  call('SET', P .. 'es:' .. sid, ended)
+  call('ZADD', P .. 'es', text(now + {ENDED_SESSION_SECONDS * 1000}), sid)
+  for _, old in ipairs(call('ZRANGEBYSCORE', P .. 'es', '-inf', text(now), 'LIMIT', 0, {2 * EXPIRIES_A_SCRIPT})) do
+    call('DEL', P .. 'es:' .. old)
+    call('ZREM', P .. 'es', old)
+  end
+  wake(changed)
+  return released
+end
+-- Milliseconds left, or nil: there is no such session (any more).
+local function left_of(sid)
+  local deadline = call('ZSCORE', P .. 'deadlines', sid)
+  if not deadline then return nil end
+  if tonumber(deadline) <= now then
+    end_session(sid, 'expired')
+    return nil
+  end
+  return tonumber(deadline) - now
+end
+for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', 0, {EXPIRIES_A_SCRIPT})) do
+  end_session(sid, 'expired')
+end
+-- Who holds a key now (token, session, owner, milliseconds left), or nil; and its row.
+local function holder(key)
+  local k = call('HMGET', P .. 'k:' .. key, 'token', 'session', 'owner', 'ended', 'failed')
+  local left = k[1] and k[4] == '' and left_of(k[2])
+  if not left then return nil, k end
+  return {{token = k[1], session = k[2], owner = k[3] ~= '' and k[3] or nil, left = left}}, k
+end
+"""
+
+NEXT_FENCE: Final = f"""
+-- `forgotten.next_fence`, and what is forgotten with the fences: how the holds before have ended.
+local function next_fence(floor)
+  local last = tonumber(call('GET', P .. 'token') or '0')
+  local clock = (last == 0 or last >= {FOLLOWS_CLOCK_FROM}) and now * {FENCES_PER_MS} or 0
+  local fence = math.max(last + 1, floor + 1, clock)
+  call('SET', P .. 'token', text(fence))
+  if last == 0 then call('SET', P .. 'horizon', text(fence - 1)) end
+  return text(fence)
+end
+"""

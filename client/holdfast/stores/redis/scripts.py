@@ -1,0 +1,337 @@
+"""The Lua scripts of the store on Redis: ONE for each call, so each call happens at once and as a whole, or not at all.
+
+Keys of the database, all under one prefix with one hash tag (`P`):
+
+    token                the last fence
+    number               a counter of waiters, which only grows
+    deadlines            sorted set: session -> the instant of its lease's end
+    s:<session>          hash: ttl, owner, settled
+    sh:<session>         hash: token -> its keys (JSON), of holds that last
+    sr:<session>         sorted set: tokens that were released, for repeats; bounded
+    sw:<session>         set: numbers of its waiters
+    r:<session>          hash: request id -> what became of it (JSON)
+    es:<session>         how an ended session ended
+    es                   sorted set: ended session -> the instant when it may be forgotten, an hour later
+    k:<key>              hash: token, session, owner, ended (empty while it lasts); failed: the token of the last hold that failed;
+                         before: a failed or expired hold (JSON), with the token of the grant that replaced it. Both name a
+                         token because earlier releases do not clear them
+    q:<key>              sorted set: numbers of its waiters, in order
+    w:<number>           hash: session, request, keys (JSON), owner, deadline
+    inuse                sorted set, by name: keys that are held or waited for
+    ended, horizon       keys whose last hold is remembered, by token; the highest token that was forgotten
+    wake                 channel: the number of a waiter whose turn it may be
+
+Instants are milliseconds of the server's clock (TIME). Every script first ends sessions that are past their deadline, a bounded
+number of them. An answer is JSON: what was asked for; {"code", "detail", ...}, a refusal of the lock; or {"refused"}, in the words
+of the server. An empty list of Lua is written as {}, which its readers iterate all the same.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.stores.base import (
+    OTHER_BODY,
+    RELEASES_REMEMBERED,
+    REQUESTS_REMEMBERED_MAX,
+    SETTLED,
+    WAITERS_SHOWN_MAX,
+)
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
+from holdfast.stores.redis.functions import ADDS, FREES, FUNCTIONS, NEXT_FENCE
+from holdfast.stores.redis.functions import PREFIX as PREFIX
+
+CHANNEL: Final = f"{PREFIX}wake"
+
+_OPEN: Final = (
+    f"""
+local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}
+"""
+    + """
+local sid, ttl, owner, looks = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
+local left = left_of(sid)
+if left then
+  local known = call('HGET', P .. 's:' .. sid, 'ttl')
+  if known ~= ttl then
+    return problem('conflict', 'this session is open with a ttl of ' .. known .. ' ms', {field = 'ttl_ms'})
+  end
+  return cjson.encode({left = left})
+end
+if call('EXISTS', P .. 'es:' .. sid) == 1 then return gone(sid) end
+if full then return cjson.encode({refused = full}) end
+local unseen, old_token
+if looks then
+  local memory = redis.pcall('INFO', 'memory')
+  local policy = type(memory) == 'string' and string.match(memory, 'maxmemory_policy:(%S+)')
+  if not policy then
+    unseen = type(memory) == 'table' and memory.err or 'INFO does not tell maxmemory_policy'
+  elseif policy ~= 'noeviction' and not string.find(policy, '^volatile') then
+    return cjson.encode({evicts = policy})
+  end
+  local token = tonumber(call('GET', P .. 'token') or '0')
+  if token > 0 and token < FOLLOWS_CLOCK_FROM then old_token = token end
+end
+call('HSET', P .. 's:' .. sid, 'ttl', ttl, 'owner', owner, 'settled', '-1')
+call('ZADD', P .. 'deadlines', text(now + ttl), sid)
+return cjson.encode({left = tonumber(ttl), unseen = unseen, old_token = old_token})
+"""
+)
+
+_RENEW: Final = """
+local sid = ARGV[1]
+local ttl = left_of(sid) and tonumber(call('HGET', P .. 's:' .. sid, 'ttl') or '')
+if not ttl then return gone(sid) end
+call('ZADD', P .. 'deadlines', text(now + ttl), sid)
+local missing = {}
+for i = 2, #ARGV do
+  local raw = call('HGET', P .. 'sh:' .. sid, ARGV[i])
+  local is_held = raw
+  for _, key in ipairs(raw and cjson.decode(raw) or {}) do
+    is_held = is_held and call('HGET', P .. 'k:' .. key, 'token') == ARGV[i]
+  end
+  if not is_held then missing[#missing + 1] = ARGV[i] end
+end
+return cjson.encode({left = ttl, missing = missing})
+"""
+
+_CLOSE: Final = """
+local sid = ARGV[1]
+if not left_of(sid) then
+  if call('GET', P .. 'es:' .. sid) == 'released' then return cjson.encode({released = {}}) end
+  return gone(sid)
+end
+return cjson.encode({released = end_session(sid, 'released')})
+"""
+
+_ACQUIRE: Final = f"""
+local sid, rid, settled, wait_ms = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+local fingerprint, owner, first, floor = ARGV[5], ARGV[6], ARGV[7] == '1', tonumber(ARGV[8])
+local keys = {{}}
+for i = 9, #ARGV do keys[#keys + 1] = ARGV[i] end
+local left = left_of(sid)
+if not left then return gone(sid) end
+local session = call('HMGET', P .. 's:' .. sid, 'settled', 'owner')
+if not session[1] then return gone(sid) end
+if owner == '' then owner = session[2] end
+
+local before = tonumber(session[1])
+if settled > before then
+  call('HSET', P .. 's:' .. sid, 'settled', text(settled))
+  local known = settled - before
+  if known <= 64 then
+    for each = before + 1, settled do call('HDEL', P .. 'r:' .. sid, text(each)) end
+  else
+    for _, each in ipairs(call('HKEYS', P .. 'r:' .. sid)) do
+      if tonumber(each) <= settled then call('HDEL', P .. 'r:' .. sid, each) end
+    end
+  end
+  before = settled
+end
+
+local request = request_of(sid, rid)
+local number
+if request then
+  if request.fingerprint and request.fingerprint ~= fingerprint then
+    return problem('conflict', '{OTHER_BODY}', {{field = 'request_id'}})
+  end
+  if request.state == 'refused' then return problem(request.code, request.detail, request.more) end
+  if request.state == 'granted' then
+    if call('HEXISTS', P .. 'sh:' .. sid, text(request.token)) == 0 then
+      return problem('not_held', 'the hold has ended: released', {{ended = 'released'}})
+    end
+    request.left = left
+    return cjson.encode(request)
+  end
+  number = text(request.number)
+elseif tonumber(rid) <= before then
+  return problem('conflict', '{SETTLED}', {{field = 'request_id'}})
+elseif full then
+  return cjson.encode({{refused = full}})
+elseif call('HLEN', P .. 'r:' .. sid) >= {REQUESTS_REMEMBERED_MAX} then
+  return problem('limit_reached', 'the limit of {REQUESTS_REMEMBERED_MAX} remembered requests of a session is reached',
+    {{limit = 'request_ids_per_session_max'}})
+end
+
+local holders, seen, free, blocked, waiting, rows = {{}}, {{}}, true, nil, 0, {{}}
+local function soon(ms) if not blocked or ms < blocked then blocked = ms end end
+for i, key in ipairs(keys) do
+  local h
+  h, rows[i] = holder(key)
+  if h then
+    free = false
+    soon(h.left)
+    if not seen[h.token] then
+      seen[h.token] = true
+      holders[#holders + 1] = h
+    end
+  end
+  local first_waiter = head(key)
+  if first_waiter then
+    waiting = math.max(waiting, call('ZCARD', P .. 'q:' .. key))
+    if first_waiter ~= number then
+      free = false
+      local w = call('HMGET', P .. 'w:' .. first_waiter, 'session', 'deadline')
+      soon(math.min(tonumber(w[2]) - now, left_of(w[1]) or 0))
+    end
+  end
+end
+
+if free then
+  local token = next_fence(floor)
+  local previous = {{}}
+  for i, key in ipairs(keys) do
+    local last, ended = rows[i][1], rows[i][4]
+    -- Empty, and nobody holds it: its session has ended by now, or is lost.
+    previous[i] = last and {{token = last, ended = ended ~= '' and ended or 'expired'}} or cjson.null
+    if last and rows[i][5] == last then previous[i].failed = true end
+    if last and (previous[i].failed or previous[i].ended == 'expired') then
+      call('HSET', P .. 'k:' .. key, 'before', cjson.encode({{token, last, previous[i].ended}}))
+    end
+    call('HSET', P .. 'k:' .. key, 'token', token, 'session', sid, 'owner', owner, 'ended', '')
+    call('ZREM', P .. 'ended', key)
+    call('ZADD', P .. 'inuse', 0, key)
+  end
+  call('HSET', P .. 'sh:' .. sid, token, cjson.encode(keys))
+  if number then drop_waiter(number) end
+  request = {{state = 'granted', fingerprint = fingerprint, token = token, previous = previous,
+    horizon = call('GET', P .. 'horizon') or '0'}}
+  keep_request(sid, rid, request)
+  request.left = left
+  return cjson.encode(request)
+end
+
+if not number and wait_ms == 0 then
+  request = {{state = 'refused', fingerprint = fingerprint, code = 'held', detail = 'a key is held or waited for',
+    more = {{holders = holders, queue_length = waiting}}}}
+  keep_request(sid, rid, request)
+  return problem(request.code, request.detail, request.more)
+end
+if not number then
+  number = text(call('INCR', P .. 'number'))
+  call('HSET', P .. 'w:' .. number, 'session', sid, 'request', rid, 'keys', cjson.encode(keys), 'owner', owner,
+    'deadline', text(now + wait_ms))
+  call('SADD', P .. 'sw:' .. sid, number)
+  for _, key in ipairs(keys) do
+    call('ZADD', P .. 'q:' .. key, number, number)
+    call('ZADD', P .. 'inuse', 0, key)
+  end
+  keep_request(sid, rid, {{state = 'waiting', fingerprint = fingerprint, number = tonumber(number)}})
+  return cjson.encode({{waiting = true, number = tonumber(number), wait_left = wait_ms, blocked = blocked}})
+end
+local deadline = tonumber(call('HGET', P .. 'w:' .. number, 'deadline'))
+if first and now + wait_ms > deadline then
+  deadline = now + wait_ms
+  call('HSET', P .. 'w:' .. number, 'deadline', text(deadline))
+end
+if deadline <= now then
+  drop_waiter(number, 'wait_timeout', 'waited in vain')
+  wake(keys)
+  return problem('wait_timeout', 'waited in vain')
+end
+return cjson.encode({{waiting = true, number = tonumber(number), wait_left = deadline - now, blocked = blocked}})
+"""
+
+_RELEASE_FUNCTION: Final = f"""
+local function store_outcome(key, token, outcome)
+  local k = call('HMGET', P .. 'k:' .. key, 'token', 'before')
+  if k[1] ~= token then return end
+  if outcome == 'failed' or outcome == 'unclean' then
+    call('HSET', P .. 'k:' .. key, 'failed', token)
+  elseif outcome == 'unused' and k[2] then
+    local before = cjson.decode(k[2])
+    if before[1] == token then call('HSET', P .. 'k:' .. key, 'token', before[2], 'ended', before[3]) end
+  end
+end
+local function release(sid, token, outcome)
+  local held = outcome ~= '' and cjson.decode(call('HGET', P .. 'sh:' .. sid, token)) or {{}}
+  local keys = end_hold(sid, token, 'released')
+  for _, key in ipairs(held) do store_outcome(key, token, outcome) end
+  call('ZADD', P .. 'sr:' .. sid, token, token)
+  call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, 0, -{RELEASES_REMEMBERED + 1})
+  wake(keys)
+end
+"""
+
+_RELEASE: Final = (
+    _RELEASE_FUNCTION
+    + """
+local sid, token = ARGV[1], ARGV[2]
+if not left_of(sid) then return gone(sid) end
+if call('HEXISTS', P .. 'sh:' .. sid, token) == 1 then
+  release(sid, token, ARGV[3] or '')
+elseif not call('ZSCORE', P .. 'sr:' .. sid, token) then
+  return problem('not_held', 'this session holds nothing under this token')
+end
+return '{}'
+"""
+)
+
+_CANCEL: Final = (
+    _RELEASE_FUNCTION
+    + """
+local sid, rid = ARGV[1], ARGV[2]
+if not left_of(sid) then return gone(sid) end
+local request = request_of(sid, rid)
+if not request then
+  if tonumber(rid) > tonumber(call('HGET', P .. 's:' .. sid, 'settled')) then
+    keep_request(sid, rid,
+      {state = 'refused', code = 'wait_timeout', detail = 'cancelled by its client before it arrived'})
+  end
+elseif request.state == 'waiting' then
+  wake(drop_waiter(text(request.number), 'wait_timeout', 'cancelled by its client') or {})
+elseif request.state == 'granted' and call('HEXISTS', P .. 'sh:' .. sid, text(request.token)) == 1 then
+  release(sid, text(request.token), 'unused')
+  return cjson.encode({released = request.token})
+end
+return '{}'
+"""
+)
+
+_VIEW_FUNCTION: Final = f"""
+local function view(key)
+  local waiters = {{}}
+  head(key)
+  for _, number in ipairs(call('ZRANGE', P .. 'q:' .. key, 0, {WAITERS_SHOWN_MAX - 1})) do
+    local w = call('HMGET', P .. 'w:' .. number, 'session', 'owner', 'keys', 'deadline')
+    waiters[#waiters + 1] = {{session = w[1], owner = w[2] ~= '' and w[2] or nil, keys = cjson.decode(w[3]),
+      left = tonumber(w[4]) - now}}
+  end
+  return {{key = key, holder = (holder(key)), waiters = waiters, queue_length = call('ZCARD', P .. 'q:' .. key)}}
+end
+"""
+
+_READ: Final = _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))"
+
+_LIST: Final = (
+    _VIEW_FUNCTION
+    + """
+local prefix, after, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local from = '[' .. prefix
+if after ~= '' and after >= prefix then from = '(' .. after end
+local to = prefix == '' and '+' or '(' .. prefix .. string.char(255)
+if from == '[' then from = '-' end
+local found = {}
+while #found < limit do
+  local names = call('ZRANGEBYLEX', P .. 'inuse', from, to, 'LIMIT', 0, limit)
+  for _, key in ipairs(names) do
+    local one = view(key)
+    if (one.holder or one.queue_length > 0) and #found < limit then found[#found + 1] = one end
+  end
+  if #names < limit then break end
+  from = '(' .. names[#names]
+end
+return cjson.encode(found)
+"""
+)
+
+SCRIPTS: Final = {
+    "open": ADDS + FUNCTIONS + _OPEN,
+    "renew": FREES + FUNCTIONS + _RENEW,
+    "close": FREES + FUNCTIONS + _CLOSE,
+    "acquire": ADDS + FUNCTIONS + NEXT_FENCE + _ACQUIRE,
+    "release": FREES + FUNCTIONS + _RELEASE,
+    "cancel": FREES + FUNCTIONS + _CANCEL,
+    "read": FREES + FUNCTIONS + _READ,
+    "list": FREES + FUNCTIONS + _LIST,
+    "time": FREES + FUNCTIONS + "return cjson.encode({now = now})",
+}

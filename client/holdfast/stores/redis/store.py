@@ -1,0 +1,364 @@
+"""The store on Redis: one primary, and one Lua script for each call (`redis_scripts.py`).
+
+Rules:
+* No connection: `NotSent`. If the connection fails after a script was sent: `NoAnswer`, because it may have run. If the server
+  answers instead of running the script (it is loading, a replica, out of memory), the call took no effect and fails at once.
+* A server that may evict these keys is refused when a session is opened, because no lock would be safe there.
+* The server may still lose data: it restarts empty, or a replica without the last grants takes over. A renewal detects this,
+  because it asks for every hold that this client was granted.
+It knows connections and errors through `redis_connections.py`, and the effect of a call through `redis_scripts.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from redis.asyncio import Redis
+from redis.exceptions import NoScriptError, RedisError
+
+from holdfast.connection.http import NoAnswer, NotSent
+from holdfast.errors import ClientClosed, Unsuitable
+from holdfast.results.locks import Previous
+from holdfast.stores.base import (
+    Ask,
+    Granted,
+    HolderView,
+    LockView,
+    Refusal,
+    WaiterView,
+    overloaded,
+    session_gone,
+    session_ref,
+    waited_in_vain,
+)
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
+from holdfast.stores.granted_holds import GrantedHolds
+from holdfast.stores.redis.connections import (
+    ANSWER_SECONDS,
+    CAUSES,
+    CONNECTIONS_MAX,
+    NO_CREDENTIAL,
+    NO_RIGHT,
+    TurnedDown,
+    at_first_write,
+    connected,
+    not_reached,
+    pool_of,
+    turned_down,
+)
+from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.port_detection import is_port_of_a_cluster
+from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
+from holdfast.stores.waiting import Queued, Wakes, decided
+from holdfast.wire import MS_PER_SECOND, Code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.runtime.clock import Clock
+
+log = logging.getLogger("holdfast")
+
+CLOSE_SECONDS: Final = 2.0
+"""For calls that are under way when the client is closed."""
+AGAIN_SECONDS: Final = 1.0
+"""Between attempts to subscribe; meanwhile the waiters poll."""
+LISTEN_SECONDS: Final = ANSWER_SECONDS / 2
+"""For one message. Below the time after which the library takes a silent connection for a broken one."""
+HOLDS_A_SCRIPT: Final = 500
+"""Holds that one renewal checks in one script. That takes a millisecond, in which the server serves no other client."""
+WAITER_AGAIN_MS: Final = 500
+"""The pause of a waiter after the server could not be reached."""
+
+EVICTS: Final = (
+    "{} may evict locks while they are held: its maxmemory-policy is {}. Set it to noeviction (CONFIG SET maxmemory-policy "
+    "noeviction, and in redis.conf), or keep the locks in a Redis of their own, beside the cache."
+)
+OF_A_CLUSTER: Final = (
+    "{} is the port of a Holdfast cluster for clients of Redis. Give connect the HTTP addresses of its nodes, such as "
+    "http://host:7601: these are the same locks."
+)
+UNSEEN: Final = (
+    "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction: a lock that is evicted is lost at its next "
+    "renewal. With the right to the command INFO this is checked."
+)
+OLD_FENCES: Final = (
+    "the fences of %s are those of an earlier version (at %d), and may repeat after a failover. When all that keeps a fence takes "
+    "64 bits, write ?fence_floor=%d behind the address."
+)
+
+_SHA: Final = {
+    name: hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
+    for name, source in SCRIPTS.items()
+}
+
+
+class RedisStore:
+    """One client's way to the server. Use it on one event loop."""
+
+    def __init__(
+        self,
+        url: str,
+        shown: str,
+        clock: Clock,
+        draw: Callable[[], float],
+        *,
+        fence_floor: int = 0,
+    ) -> None:
+        """Connects to nothing yet. Every fence that it gives is above `fence_floor`."""
+        self.name: str = "redis"
+        self._shown = shown
+        self._clock = clock
+        self._draw = draw
+        self._fence_floor = fence_floor
+        self._pool = pool_of(url)
+        self._free = asyncio.Semaphore(CONNECTIONS_MAX - 1)  # one listens
+        self._has_looked = False
+        self._granted = GrantedHolds()
+        self._wakes = Wakes()
+        self._listening: asyncio.Task[None] | None = None
+        self._tried = asyncio.Event()
+        self._is_listening = False
+        self._is_closed = False
+
+    async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
+        """Raises `Unsuitable`, besides: the server may evict the locks, or is no Redis."""
+        looks, self._has_looked = not self._has_looked, True
+        try:
+            found = await self._call("open", session, ttl_ms, owner or "", int(looks))
+        except NoAnswer as error:
+            # Our scripts are more than a cluster's port for clients of Redis understands.
+            if await is_port_of_a_cluster(self._pool):
+                raise Unsuitable(OF_A_CLUSTER.format(self._shown)) from error
+            raise
+        if "evicts" in found:
+            self._has_looked = False
+            raise Unsuitable(EVICTS.format(self._shown, found["evicts"]))
+        if "unseen" in found:
+            log.warning(UNSEEN, self._shown, found["unseen"])
+        if "old_token" in found:
+            log.warning(OLD_FENCES, self._shown, int(found["old_token"]), FOLLOWS_CLOCK_FROM)
+        return int(found["left"])
+
+    async def renew(self, session: str) -> int:
+        tokens = list(self._granted.of(session))
+        missing: list[int] = []
+        for first in range(0, len(tokens) or 1, HOLDS_A_SCRIPT):
+            found = await self._call("renew", session, *tokens[first : first + HOLDS_A_SCRIPT])
+            missing += map(int, found["missing"])
+        if lost := self._granted.still_held(session, missing):
+            self._granted.ended(session)
+            log.warning("%s has lost %d holds of this session, which ends", self._shown, len(lost))
+            raise session_gone("expired")
+        return int(found["left"])
+
+    async def close(self, session: str) -> list[int]:
+        self._granted.ended(session)
+        return [int(each) for each in (await self._call("close", session))["released"]]
+
+    async def acquire(self, ask: Ask) -> Granted:
+        is_queued = (ask.session, ask.request_id) in self._wakes.by_request
+        number, ends_at = 0, 0.0
+
+        async def look(first: bool) -> Granted | Queued:
+            nonlocal number, ends_at
+            try:
+                found = await self._call(
+                    "acquire",
+                    ask.session,
+                    ask.request_id,
+                    ask.settled,
+                    ask.wait_ms,
+                    ask.fingerprint,
+                    ask.owner or "",
+                    int(first),
+                    self._fence_floor,
+                    *ask.keys,
+                )
+            except (NotSent, Refusal) as error:
+                if isinstance(error, Refusal) and not error.extra.get("lasting"):
+                    raise
+                if (
+                    first and is_queued
+                ):  # an older call of this request waits: this is not the end of it
+                    raise overloaded(str(error)) from error
+                if first:
+                    raise
+                # It is still in the queue, and only this client can receive its grant.
+                left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
+                if left_ms <= 0:
+                    raise waited_in_vain() from error
+                return Queued(number, left_ms, WAITER_AGAIN_MS)
+            if found.get("waiting"):
+                number, left_ms = found["number"], int(found["wait_left"])
+                ends_at = self._clock.now() + left_ms / MS_PER_SECOND
+                return Queued(number, left_ms, found.get("blocked"))
+            previous = tuple(
+                None
+                if each is None
+                else Previous(int(each["token"]), each["ended"], failed="failed" in each)
+                for each in found["previous"]
+            )
+            left, horizon = int(found["left"]), int(found["horizon"])
+            return Granted(int(found["token"]), ask.keys, left, previous, horizon)
+
+        granted = await decided(
+            ask, look, wakes=self._wakes, ready=self._ready, clock=self._clock, draw=self._draw
+        )
+        self._granted.add(ask.session, ask.request_id, granted)
+        return granted
+
+    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
+        self._granted.released(session, token)
+        await self._call("release", session, token, outcome or "")
+
+    async def cancel(self, session: str, request_id: int) -> int | None:
+        self._granted.cancelled(session, request_id)
+        released = (await self._call("cancel", session, request_id)).get("released")
+        return None if released is None else int(released)
+
+    async def read(self, key: str) -> LockView:
+        return _view(await self._call("read", key))
+
+    async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+        return [_view(each) for each in await self._call("list", prefix, after or "", limit)]
+
+    async def time_ms(self) -> int:
+        return int((await self._call("time"))["now"])
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        if self._listening is not None:
+            self._listening.cancel()
+            await asyncio.wait({self._listening})
+        self._wakes.wake_all()
+        # A call that is still connecting would leave its connection behind: wait until none is under way.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_SECONDS):
+                for _ in range(CONNECTIONS_MAX - 1):
+                    await self._free.acquire()
+        await self._pool.disconnect()
+
+    async def _call(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
+        """The result of the script. Raises as the module says."""
+        try:
+            found = await self._run(script, arguments)
+        except TurnedDown as error:
+            if error.code == "READONLY" and not is_repeat:
+                # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
+                return await self._call(script, *arguments, is_repeat=True)
+            raise self._refusal_of(error) from error
+        if isinstance(found, dict) and "code" in found:
+            raise _refusal(found)
+        return found
+
+    async def _run(self, script: str, arguments: tuple[object, ...]) -> Any:
+        async with self._free:
+            if self._is_closed:
+                raise ClientClosed("the client was closed")
+            try:
+                connection = await connected(self._pool)
+            except (RedisError, OSError, TimeoutError) as error:
+                self._has_looked = False
+                raise not_reached(self._shown, error) from error
+            try:
+                found = json.loads(await self._ask(connection, script, arguments))
+                if isinstance(found, dict) and "refused" in found:
+                    raise at_first_write(found["refused"])
+            except BaseException:
+                # An answer may still be on its way: the next call must not take it for its own.
+                self._has_looked = False
+                await connection.disconnect(nowait=True)
+                raise
+            else:
+                return found
+            finally:
+                await self._pool.release(connection)
+
+    async def _ask(self, connection: Any, script: str, arguments: tuple[object, ...]) -> str:
+        try:
+            try:
+                await connection.send_command("EVALSHA", _SHA[script], 1, PREFIX, *arguments)
+                return str(await connection.read_response())
+            except NoScriptError:  # nothing ran
+                await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
+                return str(await connection.read_response())
+        except (RedisError, OSError, TimeoutError) as error:
+            if isinstance(error, RedisError) and (known := turned_down(error)) is not None:
+                raise known from error
+            raise NoAnswer(f"{self._shown}: {type(error).__name__}: {error}") from error
+
+    def _refusal_of(self, error: TurnedDown) -> Refusal:
+        """Definite. Asking again at once would change nothing."""
+        if error.code in NO_CREDENTIAL or error.code == NO_RIGHT:
+            code = Code.FORBIDDEN if error.code == NO_RIGHT else Code.UNAUTHENTICATED
+            return Refusal(code, f"{self._shown}: {error.told}")
+        cause = CAUSES.get(error.code, "it takes no write")
+        return Refusal(Code.OVERLOADED, f"{cause} ({error.told})", lasting=True)
+
+    # -- messages
+
+    async def _ready(self) -> bool:
+        if self._listening is None:
+            self._listening = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
+        await self._tried.wait()
+        return self._is_listening
+
+    async def _keep_listening(self) -> None:
+        while True:
+            broken: Exception | None = None
+            try:
+                await self._listen()
+            except (RedisError, OSError, TimeoutError) as error:
+                broken = error
+            if self._is_closed:
+                return  # a connection that breaks while this task is cancelled can hide the latter
+            log.warning("waiters poll, because the server cannot tell them: %s", broken)
+            self._is_listening = False
+            self._tried.set()
+            self._wakes.wake_all()
+            await self._clock.sleep_until(self._clock.now() + AGAIN_SECONDS)
+
+    async def _listen(self) -> None:
+        client = Redis(connection_pool=self._pool)
+        async with client.pubsub() as channel:
+            await channel.subscribe(CHANNEL)
+            while not self._is_closed:
+                message = await channel.get_message(timeout=LISTEN_SECONDS)
+                if message is None:
+                    continue
+                if message["type"] == "subscribe":
+                    self._is_listening = True
+                    self._tried.set()
+                    self._wakes.wake_all()  # earlier messages are lost
+                elif message["type"] == "message" and message["data"].isdecimal():
+                    self._wakes.wake(int(message["data"]))
+
+
+def _refusal(problem: dict[str, Any]) -> Refusal:
+    code, detail = Code(problem.pop("code")), problem.pop("detail")
+    holders = tuple(_holder(each) for each in problem.pop("holders", ()))
+    return Refusal(code, detail, holders=holders, **problem)
+
+
+def _holder(found: dict[str, Any]) -> HolderView:
+    session = session_ref(found["session"])
+    return HolderView(int(found["token"]), session, found.get("owner"), int(found["left"]))
+
+
+def _view(found: dict[str, Any]) -> LockView:
+    holder = found.get("holder")
+    waiters = [
+        WaiterView(
+            session_ref(each["session"]), each.get("owner"), tuple(each["keys"]), int(each["left"])
+        )
+        for each in found["waiters"]
+    ]
+    return LockView(
+        found["key"], None if holder is None else _holder(holder), waiters, found["queue_length"]
+    )

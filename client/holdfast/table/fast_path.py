@@ -1,0 +1,283 @@
+"""What most operations are, in few calls: the acquire of one key on plain terms or as a first attempt, and a plain release.
+
+Rule: the same state, outcomes and events as by `rules.py`. Whatever is unusual in any way goes there, before anything has changed.
+`tests/table/test_ordinary.py` tells the same to two machines, of which one knows only `rules.py`, and compares all they have.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from holdfast import wire
+from holdfast.table.attempts import check_room
+from holdfast.table.levels import ATTEMPTS
+from holdfast.table.limits import INCARNATION_TOKENS_MAX, KEY_CHARS_SURELY_SHORT
+from holdfast.table.operations import (
+    PLAIN,
+    Acquire,
+    CloseSession,
+    Operation,
+    Origin,
+    Release,
+    RenewSession,
+    Terms,
+)
+from holdfast.table.outcomes import Closed, Granted, Queued, Released
+from holdfast.table.records import Fingerprint, Hold, Request, RequestBook, Session
+from holdfast.table.state import Out, State
+from holdfast.table.table import dequeue, enqueue
+from holdfast.table.validation import CONTEXT_CHARS_SURELY_SHORT, OWNER_CHARS_SURELY_SHORT
+
+
+def admit(state: State, operations: Sequence[tuple[Origin, Operation]]) -> bool:
+    """Advance past all of these operations if each continues the present boot of its node, and none renews a session. False:
+    nothing has changed."""
+    last = state.origins.last
+    reached: dict[str, tuple[int, int]] = {}
+    node: str | None = None
+    boot = sequence = 0
+    for (name, its_boot, its_sequence), operation in operations:
+        if name != node:
+            if node is not None:
+                reached[node] = (boot, sequence)
+            if name not in last:
+                return False
+            node, (boot, sequence) = name, reached.get(name) or last[name]
+        sequence += 1
+        if its_sequence != sequence or its_boot != boot or type(operation) is RenewSession:
+            return False
+    if node is not None:
+        last.update(reached)
+        last[node] = (boot, sequence)
+    return True
+
+
+def applying(
+    state: State, operations: Sequence[tuple[Origin, Operation]], out: Out
+) -> Iterator[tuple[Origin, Operation]]:
+    """Do what is ordinary, in order, and give each of the others back: the caller does it before it asks for the next.
+
+    An acquire is granted, or waits behind a hold. A release ends a hold, and grants the key to the first who waits for it. So
+    whatever is granted comes to the end of the loop. This is one function, because calls, and what each of them had to look up
+    again, were half of its time.
+    """
+    sessions, holds, standing, queues = state.sessions, state.holds, state.standing, state.queues
+    checkpoints, history, event_log = state.checkpoints, state.history, state.event_log
+    limits, tally, totals = state.limits, state.tally, state.totals
+    now_ms, wall_ms = state.cluster_time_ms, state.wall_ms
+    if limits.quotas:
+        yield from operations
+        return
+    for addressed in operations:
+        origin, operation = addressed
+        if type(operation) is Acquire:
+            keys, context, request_id = operation.keys, operation.context, operation.request_id
+            if (
+                len(keys) != 1
+                or (key := keys[0]) in checkpoints
+                or not 0 < len(key) <= KEY_CHARS_SURELY_SHORT
+                or not key.isprintable()
+                or (
+                    (terms := operation.terms) is not PLAIN
+                    and not _is_first_attempt(state, key, terms)
+                )
+                or (
+                    context
+                    and (len(context) > CONTEXT_CHARS_SURELY_SHORT or not context.isprintable())
+                )
+                or not 0 <= operation.wait_ms <= limits.wait_ms_max
+                or len(standing) + tally.keys_waited >= limits.keys_held_max
+                or state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX
+            ):
+                yield addressed
+                continue
+            waits, session = key in standing or key in queues, sessions.get(operation.session)
+            if session is None:
+                session = None if waits else _session_of_its_own(state, operation)
+                if session is None:
+                    yield addressed
+                    continue
+            else:
+                book, settled = session.requests, operation.settled
+                if (
+                    book is None
+                    or session.implicit
+                    or type(request_id) is not int
+                    or not (book.integer_ids or (book.settled,))[-1] < request_id
+                    or request_id > wire.INTEGER_MAX
+                    or len(book.by_id) >= limits.request_ids_per_session_max
+                    or operation.ttl_ms is not None
+                    or operation.owner is not None
+                    or (
+                        settled is not None
+                        and (
+                            not 0 <= settled < request_id
+                            or (session.waiters and _gives_up_a_wait(book, settled))
+                        )
+                    )
+                    or (waits and not _may_wait(state, session, operation))
+                ):
+                    yield addressed
+                    continue
+                ids, by_id = book.integer_ids, book.by_id
+                if settled is not None and settled > book.settled:
+                    book.settled = settled
+                    count = bisect_right(ids, settled)
+                    for each in ids[:count]:
+                        del by_id[each]
+                    del ids[:count]
+                ids.append(request_id)
+                fingerprint: Fingerprint | None = (keys, None, None, context, terms)
+                if waits:
+                    waiter, position = enqueue(state, session, operation, session.owner, origin)
+                    out.append((origin, Queued(position)))
+                    by_id[request_id] = Request(fingerprint, waiter)
+                    continue
+            owner, waited_ms = session.owner, 0
+        else:
+            if type(operation) is Release:
+                hold = holds.get(operation.token)
+                if hold is not None and hold.session != operation.session:
+                    hold = None
+            else:
+                hold = _hold_of_its_own(state, operation)
+            if (
+                hold is None
+                or len(keys := hold.keys) != 1
+                or (key := keys[0]) in checkpoints
+                or hold.terms is not PLAIN
+                or (key in queues and not _is_next_ordinary(state, key))
+            ):
+                yield addressed
+                continue
+            token, name, context = hold.token, hold.session, hold.context
+            session = sessions[name]
+            del holds[token], session.holds[token], standing[key]
+            if context is not None and (tasks := session.tasks) is not None:
+                left = tasks[context] - 1
+                if left:
+                    tasks[context] = left
+                else:
+                    del tasks[context]
+            hold.ended = "released"
+            totals.releases += 1
+            history.hold_ended(token, name, keys, "released")
+            held_ms = now_ms - hold.granted_ms
+            told: tuple[Any, ...] = ("ended", now_ms, wall_ms, token, keys, hold.owner, context)
+            event_log.append((*told, "exclusive", None, None, held_ms, "released"), 1)
+            if session.implicit:
+                del sessions[name]
+                history.session_ended(name, "released")
+            closes = type(operation) is CloseSession
+            out.append((origin, Closed((token,)) if closes else Released(token)))
+            if key not in queues:
+                continue
+            waiter = next(iter(queues[key].values()))
+            dequeue(state, waiter)
+            session, origin = sessions[waiter.session], waiter.attachment
+            keys, owner, context, terms = waiter.keys, waiter.owner, waiter.context, PLAIN
+            request_id, waited_ms = waiter.request_id, now_ms - waiter.since_ms
+            if request_id is not None and session.requests is not None:
+                by_id = session.requests.by_id
+                fingerprint = by_id[request_id].fingerprint
+        token = state.last_token = state.last_token + 1
+        totals.grants += 1
+        hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
+        holds[token] = session.holds[token] = standing[key] = hold
+        if terms is not PLAIN:
+            tally.attempts_held += 1
+        if context is not None:
+            tasks = session.tasks
+            if tasks is None:
+                tasks = session.tasks = {}
+            tasks[context] = tasks.get(context, 0) + 1
+        mode = "exclusive"
+        told = ("granted", now_ms, wall_ms, token, keys, owner, context, mode, None, waited_ms)
+        event_log.append(told, 1)
+        previous, horizon = (history.previous.get(key),), history.horizon
+        remaining_ms = (session.deadline_ms or 0) - now_ms
+        granted = Granted(token, token, keys, mode, session.id, remaining_ms, previous, horizon)
+        out.append((origin, granted))
+        if request_id is not None:
+            by_id[request_id] = Request(fingerprint, None, hold, None, previous, horizon)
+
+
+def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
+    """Return whether `terms` are those of a valid attempt that can be granted on a free key."""
+    attempt = terms.attempt
+    return (
+        attempt is not None
+        and state.level >= ATTEMPTS
+        and terms == Terms(attempt=attempt)
+        and attempt.key == key
+        and 0 < len(attempt.digest) <= wire.DIGEST_BYTES_MAX // 4
+        and attempt.digest.isprintable()
+        and key not in state.standing
+        and key not in state.queues
+        and check_room(state, 1, wire.RESULT_BYTES_MAX) is None
+    )
+
+
+def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
+    """Made for one acquire without a request id. None: it is not ordinary."""
+    name, ttl_ms, owner, limits = operation.session, operation.ttl_ms, operation.owner, state.limits
+    if (
+        ttl_ms is None
+        or not limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max
+        or operation.request_id is not None
+        or operation.settled is not None
+        or (owner and (len(owner) > OWNER_CHARS_SURELY_SHORT or not owner.isprintable()))
+        or not 0 < len(name) <= wire.SESSION_ID_CHARS_MAX
+        or not name.isprintable()
+        or name in state.history.ended_sessions
+        or len(state.sessions) >= limits.sessions_max
+    ):
+        return None
+    session = Session(name, ttl_ms, owner, True, state.cluster_time_ms + ttl_ms)
+    state.sessions[name] = session
+    state.deadlines.add_session(session)
+    return session
+
+
+def _hold_of_its_own(state: State, operation: Operation) -> Hold | None:
+    """The hold for which a session was made that is closed. None: something else is asked."""
+    if type(operation) is not CloseSession:
+        return None
+    session = state.sessions.get(operation.session)
+    if session is None or not session.implicit or len(session.holds) != 1:
+        return None
+    return next(iter(session.holds.values()))
+
+
+def _gives_up_a_wait(book: RequestBook, settled: int) -> bool:
+    ids, by_id = book.integer_ids, book.by_id
+    for each in ids[: bisect_right(ids, settled)]:  # noqa: SIM110 - a generator would be one more call
+        if by_id[each].waiter is not None:
+            return True
+    return False
+
+
+def _may_wait(state: State, session: Session, operation: Acquire) -> bool:
+    """Behind a plain hold, with room for one more, by a task that holds nothing and so closes no circle."""
+    key, limits, tasks = operation.keys[0], state.limits, session.tasks
+    return (
+        type(state.standing.get(key)) is Hold
+        and operation.wait_ms > 0
+        and not (tasks and operation.context in tasks)
+        and len(state.waiters) < limits.waiters_max
+        and len(state.queues.get(key, ())) < limits.waiters_per_key_max
+    )
+
+
+def _is_next_ordinary(state: State, key: str) -> bool:
+    """Whether the first who waits for this key wants it alone, and nothing else. Its session lives: the entry has expired what it
+    had to."""
+    waiter = next(iter(state.queues[key].values()))
+    return (
+        waiter.terms is PLAIN
+        and len(waiter.keys) == 1
+        and not state.sessions[waiter.session].implicit
+        and state.last_token & INCARNATION_TOKENS_MAX != INCARNATION_TOKENS_MAX
+    )

@@ -1,0 +1,197 @@
+"""The responses of `overview`: locks and sessions at a glance, with the leases of their holders.
+
+Pure, as `holdfast.protocol.views`, and described in openapi.yaml. They contain no key that the caller may not read.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from holdfast.protocol.history_views import LateWriteView
+from holdfast.table.table import holds_on, remaining_of
+from holdfast.table.top import owner_of, wait_of
+from holdfast_coordinator.http.auth.visibility import keys_shown
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.table.records import Hold, Session, Waiter
+    from holdfast.table.state import State
+    from holdfast.table.top import Link
+    from holdfast_coordinator.access import Identity
+
+SHOWN_IN_LIST: Final = 5
+"""Holds, and waits, of each session on a page of them."""
+
+
+class HolderLease(msgspec.Struct, frozen=True):
+    """`ttl_ms` less `remaining_ms` is how long ago the lease began anew: a client renews it about every third of it."""
+
+    token: int
+    session_ref: str
+    owner: str | None
+    context: str | None
+    mode: str
+    held_ms: int
+    ttl_ms: int
+    remaining_ms: int
+
+
+class TopLock(msgspec.Struct, frozen=True):
+    """`holder`: the one who has held it the longest; `waits_for`: the keys that it waits for itself. `waited_ms`: of the first in
+    the queue."""
+
+    key: str
+    holder: HolderLease | None
+    waits_for: list[str]
+    holder_count: int
+    queue_length: int
+    waited_ms: int | None
+
+
+class TopLocks(msgspec.Struct, frozen=True):
+    locks: list[TopLock]
+    late_writes: list[LateWriteView]
+    consistency: str | msgspec.UnsetType = msgspec.UNSET
+    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class ChainLink(msgspec.Struct, frozen=True):
+    key: str
+    holder: HolderLease
+    waits_for: list[str]
+
+
+class WaitChain(msgspec.Struct, frozen=True):
+    """`cycle`: the last one waits for an earlier one."""
+
+    key: str
+    links: list[ChainLink]
+    cycle: bool
+    consistency: str | msgspec.UnsetType = msgspec.UNSET
+    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class SessionHold(msgspec.Struct, frozen=True):
+    token: int
+    keys: list[str]
+    mode: str
+    context: str | None
+    held_ms: int
+
+
+class SessionWait(msgspec.Struct, frozen=True):
+    keys: list[str]
+    mode: str
+    context: str | None
+    waited_ms: int
+    remaining_wait_ms: int
+
+
+class SessionRow(msgspec.Struct, frozen=True):
+    """`hold_count` and `wait_count` count all, `holds` and `waits` are the oldest."""
+
+    session_ref: str
+    owner: str | None
+    ttl_ms: int
+    remaining_ms: int
+    holds: list[SessionHold]
+    hold_count: int
+    waits: list[SessionWait]
+    wait_count: int
+
+
+class SessionRows(msgspec.Struct, frozen=True):
+    sessions: list[SessionRow]
+    consistency: str | msgspec.UnsetType = msgspec.UNSET
+    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class FindingView(msgspec.Struct, frozen=True):
+    check: str
+    severity: str
+    nodes: list[str]
+    seen: str
+    advice: str
+
+
+class Findings(msgspec.Struct, frozen=True):
+    node: str
+    findings: list[FindingView]
+
+
+class Shower:
+    """Makes views of one state for one identity."""
+
+    def __init__(self, state: State, identity: Identity, session_ref: Callable[[str], str]) -> None:
+        self._state = state
+        self._identity = identity
+        self._session_ref = session_ref
+
+    def lock(self, key: str) -> TopLock:
+        state = self._state
+        holds, queue = holds_on(state, key), state.queues.get(key)
+        hold = next(iter(holds), None)
+        wait = None if hold is None else wait_of(state, hold)
+        first = None if queue is None else next(iter(queue.values()))
+        return TopLock(
+            key,
+            None if hold is None else self._lease(hold),
+            [] if wait is None else keys_shown(self._identity, wait.keys),
+            len(holds),
+            0 if queue is None else len(queue),
+            None if first is None else state.cluster_time_ms - first.since_ms,
+        )
+
+    def link(self, link: Link) -> ChainLink:
+        waits_for = () if link.waiter is None else link.waiter.keys
+        return ChainLink(link.key, self._lease(link.hold), keys_shown(self._identity, waits_for))
+
+    def session(self, session: Session, shown_max: int) -> SessionRow:
+        holds = list(filter(self._may_see, session.holds.values()))
+        waits = list(filter(self._may_see, (session.waiters or {}).values()))
+        return SessionRow(
+            self._session_ref(session.id),
+            owner_of(session),
+            session.ttl_ms,
+            remaining_of(self._state, session),
+            [self._hold(each) for each in islice(holds, shown_max)],
+            len(holds),
+            [self._wait(each) for each in islice(waits, shown_max)],
+            len(waits),
+        )
+
+    def _may_see(self, record: Hold | Waiter) -> bool:
+        return bool(keys_shown(self._identity, record.keys))
+
+    def _lease(self, hold: Hold) -> HolderLease:
+        state = self._state
+        session = state.sessions[hold.session]
+        return HolderLease(
+            hold.token,
+            self._session_ref(hold.session),
+            hold.owner,
+            hold.context,
+            hold.terms.mode,
+            state.cluster_time_ms - hold.granted_ms,
+            session.ttl_ms,
+            remaining_of(state, session),
+        )
+
+    def _hold(self, hold: Hold) -> SessionHold:
+        held_ms = self._state.cluster_time_ms - hold.granted_ms
+        keys = keys_shown(self._identity, hold.keys)
+        return SessionHold(hold.token, keys, hold.terms.mode, hold.context, held_ms)
+
+    def _wait(self, waiter: Waiter) -> SessionWait:
+        now_ms = self._state.cluster_time_ms
+        return SessionWait(
+            keys_shown(self._identity, waiter.keys),
+            waiter.terms.mode,
+            waiter.context,
+            now_ms - waiter.since_ms,
+            max(0, waiter.deadline_ms - now_ms),
+        )

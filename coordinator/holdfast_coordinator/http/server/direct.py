@@ -1,0 +1,319 @@
+"""Answers the calls of workers without a request object and a task for each.
+
+Rule: a caller cannot tell which way its request went. Only what is usual comes here: a POST that arrived whole, is right, and waits
+for no lock. Everything else goes the ordinary way (`app`, `changes`, `locks`) with its body untouched, and so does what has to be
+refused for what it says. Both ways use the same definitions (`holdfast.protocol.calls`). This one calls a third of the functions,
+and keeps a tenth of the memory while the node decides.
+
+    parsed -> `call_of` -> `DirectCall.begin` -> node ... apply ... -> `DirectCall.answer` -> response
+
+While the node is full (`NodePort.is_full`), an acquire that would be refused anyway is refused before its body is read. So the
+refusal may come before the problem that the request would otherwise get (a field that is not valid, a key that its caller has no
+right to). The credentials are checked, because each tenant has its share of the node.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+import msgspec
+from aiohttp import HttpVersion11, hdrs
+from aiohttp.helpers import rfc822_formatted_time
+from aiohttp.http import SERVER_SOFTWARE
+from aiohttp.http_parser import RawRequestMessage
+
+from holdfast import wire
+from holdfast.protocol.bodies import Decoder
+from holdfast.protocol.calls import CALLS
+from holdfast.protocol.calls import Call as Definition
+from holdfast.protocol.problems import Problem
+from holdfast.table.operations import Acquire
+from holdfast.wire import Code
+from holdfast_coordinator.access import EVERYBODY, Identity
+from holdfast_coordinator.http.auth.authentication import find
+from holdfast_coordinator.http.auth.ownership import owned, shown
+from holdfast_coordinator.http.auth.rights import authorize
+from holdfast_coordinator.http.routes.holds import PATHS
+from holdfast_coordinator.http.server import media
+from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.node.types import Submission, Unknown, overloaded
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from aiohttp import StreamReader
+
+    from holdfast.table.operations import Operation
+    from holdfast.table.outcomes import Outcome
+    from holdfast_coordinator.access import Access
+    from holdfast_coordinator.http.routes.calls import Calls
+    from holdfast_coordinator.http.server.rate_limits import Rates
+
+ACQUIRE: Final = f"{wire.API_PREFIX}/locks/acquire"
+_PATHS: Final = (ACQUIRE, *(wire.API_PREFIX + path for path in PATHS))
+HEADS_BEGIN: Final = tuple(f"POST {path} HTTP/1.1\r\n".encode() for path in _PATHS)
+"""Of the requests that may come here."""
+
+CLIENT_CLOSED_STATUS: Final = 499
+"""Nobody sees it: in the metrics it counts requests whose caller went away."""
+
+
+class InProgress:
+    """How many requests of a node are in progress, whichever way they go."""
+
+    def __init__(self, count_max: int) -> None:
+        self.count = 0
+        self.count_max = count_max
+
+
+class Answering(Protocol):
+    """The connection of a call."""
+
+    transport: asyncio.Transport | None
+
+    def answer(self, response: bytes) -> None:
+        """Send the response to its call, which is over."""
+
+
+class _Kind(NamedTuple):
+    path: str
+    name: str
+    """In `rights.CALLS`."""
+    definition: Definition
+    decode: Callable[..., Any]
+
+
+_Told = tuple[str, int, bytes]
+"""The outcome as metrics name it, the status, and the response."""
+
+
+class _Patience(msgspec.Struct):
+    """What matters of the body of a refused acquire: nobody is asked to return after its own wait."""
+
+    wait_ms: int | None = None
+
+
+_OVERLOADED: Final = Code.OVERLOADED.value
+_OVERLOADED_STATUS: Final = wire.HTTP_STATUS[Code.OVERLOADED]
+_patience_of_json = msgspec.json.Decoder(_Patience).decode
+_patience_of_msgpack = msgspec.msgpack.Decoder(_Patience).decode
+_encode_json = msgspec.json.Encoder().encode
+_encode_msgpack = msgspec.msgpack.Encoder().encode
+_RESPONSE: Final = (
+    b"HTTP/1.1 %%b\r\n%%bContent-Length: %%d\r\nDate: %%b\r\nServer: %b\r\n\r\n%%b"
+    % SERVER_SOFTWARE.encode()
+)
+_JSON: Final = b"Content-Type: application/json\r\nCache-Control: no-store\r\n"
+_MSGPACK: Final = b"Content-Type: application/msgpack\r\nCache-Control: no-store\r\n"
+_STATUS_LINES: Final = {each.value: f"{each.value} {each.phrase}".encode() for each in HTTPStatus}
+_REFUSAL: Final = msgspec.json.encode(
+    Problem(Code.OVERLOADED, overloaded(0).detail, retry_after_ms=0).body()
+).removesuffix(b"0}")
+
+
+class Direct:
+    """Of one node."""
+
+    def __init__(
+        self, calls: Calls, access: Access | None, rates: Rates, in_progress: InProgress
+    ) -> None:
+        self.calls = calls
+        self.in_progress = in_progress
+        self._access = access
+        self._has_rates = bool(rates)
+        self._kinds = {
+            path: _Kind(path, f"POST {path}", CALLS[path], Decoder(CALLS[path].body).decode)
+            for path in _PATHS
+        }
+
+    def call_of(
+        self, message: object, body: StreamReader, connection: Answering
+    ) -> DirectCall | bytes | None:
+        """The call, which is to begin; or the whole response, if it is refused at once; or None: the request goes the ordinary way.
+        `message` is what aiohttp has parsed, which is not a request if it was unreadable."""
+        transport = connection.transport
+        if (
+            not isinstance(message, RawRequestMessage)
+            or (kind := self._kinds.get(message.path)) is None
+            or message.method != hdrs.METH_POST
+            or message.version != HttpVersion11
+            or message.should_close
+            or message.upgrade
+            or transport is None
+            or not body.is_eof()
+            or not body.total_bytes
+            or self.in_progress.count >= self.in_progress.count_max
+        ):
+            return None
+        headers = message.headers
+        if hdrs.ORIGIN in headers or hdrs.EXPECT in headers or hdrs.CONTENT_ENCODING in headers:
+            return None
+        identity = EVERYBODY
+        if self._access is not None:
+            written = headers.getall(hdrs.AUTHORIZATION, [])
+            found = find(self._access, written, transport.get_extra_info("peercert"))
+            if found is None:
+                return None
+            identity = found
+        chunks = body._buffer  # `read_nowait` would take it from the ordinary way
+        if len(chunks) != 1 or len(chunks[0]) > self.calls.limits.body_bytes_max:
+            return None
+        node = self.calls.node
+        try:
+            is_msgpack = media.body_is_msgpack(headers.get(hdrs.CONTENT_TYPE))
+            if kind.path == ACQUIRE and node.is_full:
+                after_ms = node.turn_away(identity.name or "")
+                if after_ms is not None:
+                    return self._turned_away(after_ms, chunks[0], is_msgpack=is_msgpack)
+            operation = kind.definition.operation(
+                kind.decode(chunks[0], msgpack=is_msgpack),
+                self.calls.new_session,
+                self.calls.machine_limits,
+            )
+            if type(operation) is Acquire:
+                if operation.wait_ms or self._has_rates:
+                    return None
+                if identity is not EVERYBODY:
+                    authorize(identity, kind.name, operation.keys)
+            elif identity is not EVERYBODY:
+                authorize(identity, kind.name)
+        except Problem:
+            return None  # the ordinary way finds the same, and says so
+        wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
+        return DirectCall(self, connection, kind, identity, operation, wants_msgpack=wants_msgpack)
+
+    def _turned_away(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
+        try:
+            wait_ms = (_patience_of_msgpack if is_msgpack else _patience_of_json)(data).wait_ms
+        except msgspec.MsgspecError:
+            wait_ms = None  # it will be told what is wrong with it when there is room
+        if wait_ms:
+            after_ms = min(after_ms, wait_ms)
+        metrics = self.calls.metrics
+        metrics.count_rejected(_OVERLOADED)
+        metrics.observe_acquire(_OVERLOADED, 0.0)
+        metrics.observe_request(ACQUIRE, hdrs.METH_POST, _OVERLOADED_STATUS, 0.0)
+        return refusal(after_ms)
+
+
+class DirectCall(Submission):
+    """One call. `begin` it; then either the node answers it, or its connection is `lost`."""
+
+    __slots__ = (
+        "_began",
+        "_connection",
+        "_direct",
+        "_identity",
+        "_kind",
+        "_outcome",
+        "_own",
+        "_wants_msgpack",
+        "is_answered",
+    )
+
+    def __init__(
+        self,
+        direct: Direct,
+        connection: Answering,
+        kind: _Kind,
+        identity: Identity,
+        operation: Operation,
+        *,
+        wants_msgpack: bool,
+    ) -> None:
+        super().__init__(owned(identity, operation))
+        self.is_answered = False
+        self._own = operation
+        self._direct = direct
+        self._connection = connection
+        self._kind = kind
+        self._identity = identity
+        self._wants_msgpack = wants_msgpack
+        self._outcome: Outcome | Unknown | None = None
+        self._began = direct.calls.metrics.now()
+
+    def begin(self) -> None:
+        self._direct.in_progress.count += 1
+        try:
+            self._direct.calls.node.submit_all((self,), self._identity.name or "")
+        except Exception as error:
+            if self.is_answered:
+                raise
+            self.is_answered = True
+            self._end(*self._failed(error))
+
+    @property
+    def taken(self) -> Outcome | Unknown | None:
+        return self._outcome
+
+    def answer(self, outcome: Outcome | Unknown) -> None:
+        self.is_answered = True
+        self._outcome = outcome
+        connection = self._connection
+        if connection.transport is None or connection.transport.is_closing():
+            return  # `lost` is about to be called, and gives back what was granted
+        try:
+            told = self._told(outcome)
+        except Exception as error:  # noqa: BLE001 - a fault of ours is one answer, as in `begin`
+            told = self._failed(error)
+        self._end(*told)
+
+    def lost(self) -> None:
+        """The caller has disconnected."""
+        self.is_answered = True
+        self._count("cancelled", CLIENT_CLOSED_STATUS)
+        self._direct.calls.node.abandon(self)
+
+    def _told(self, outcome: Outcome | Unknown) -> _Told:
+        definition = self._kind.definition
+        if not isinstance(outcome, definition.success):
+            return self._refused(self._direct.calls.problem_of(self._identity, outcome))
+        if self._identity is not EVERYBODY:
+            outcome = shown(self._identity, self._own, outcome)
+        body, status = definition.answer(outcome), definition.status
+        if self._wants_msgpack:
+            return "granted", status, sent(status, _MSGPACK, _encode_msgpack(body))
+        return "granted", status, sent(status, _JSON, _encode_json(body))
+
+    def _refused(self, problem: Problem) -> _Told:
+        code, status = problem.code.value, problem.status
+        self._direct.calls.metrics.count_rejected(code, problem.limit)
+        lines = [f"{name}: {value}\r\n" for name, value in refusals.headers_of(problem).items()]
+        return code, status, sent(status, "".join(lines).encode(), refusals.body_of(problem))
+
+    def _failed(self, error: Exception) -> _Told:
+        refusals.log_fault(error, route=self._kind.path, method=hdrs.METH_POST)
+        return self._refused(refusals.internal())
+
+    def _end(self, outcome: str, status: int, response: bytes) -> None:
+        self._count(outcome, status)
+        self._connection.answer(response)
+
+    def _count(self, outcome: str, status: int) -> None:
+        self._direct.in_progress.count -= 1
+        metrics, path = self._direct.calls.metrics, self._kind.path
+        seconds = metrics.now() - self._began
+        if path == ACQUIRE:
+            metrics.observe_acquire(outcome, seconds)
+        metrics.observe_request(path, hdrs.METH_POST, status, seconds)
+
+
+def sent(status: int, headers: bytes, body: bytes) -> bytes:
+    """A response as it goes over the wire. `headers`: lines beside those that every response has."""
+    date = rfc822_formatted_time().encode()
+    length = len(body)
+    return _RESPONSE % (_STATUS_LINES[status], headers, length, date, body)
+
+
+def refusal(retry_after_ms: int) -> bytes:
+    """What `refusals.response` makes of the refusal of a full node, as it is sent."""
+    problem = b"%b%d}" % (_REFUSAL, retry_after_ms)
+    return (
+        b"HTTP/1.1 503 Service Unavailable\r\n"
+        b"Content-Type: application/problem+json\r\n"
+        b"Cache-Control: no-store\r\n"
+        b"Retry-After: %d\r\n"
+        b"Content-Length: %d\r\n\r\n%b"
+    ) % (-(-retry_after_ms // 1000), len(problem), problem)

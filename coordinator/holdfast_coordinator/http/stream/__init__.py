@@ -1,0 +1,1 @@
+"""The WebSocket stream that carries batches of operations."""

@@ -1,0 +1,1 @@
+"""Leader election, replication and commit, built on pysyncobj."""

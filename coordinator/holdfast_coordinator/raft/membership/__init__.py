@@ -1,0 +1,1 @@
+"""Cluster membership: adding, removing and replacing nodes."""

@@ -1,0 +1,1 @@
+"""Creation, storage, transfer and installation of snapshots."""

@@ -1,0 +1,181 @@
+"""InstallSnapshot, the follower's side: collect a leader's snapshot, let the host read it, put it in the place of log and state.
+
+Rule: the old state stays whole until the new one is: first all has arrived and checks, then the host has read it, then it is
+durable, then the log is reset to it, then it is acknowledged (D10, D11).
+
+Not known here: the leader's side (`replication`), and what a start makes of an interrupted installation (`recovery`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from holdfast_coordinator.raft.core.messages import (
+    Ack,
+    SnapshotAnswer,
+    SnapshotChunk,
+    SnapshotOffer,
+)
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership import configuration
+from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotFileError,
+    SnapshotInfo,
+    SnapshotWriter,
+)
+from holdfast_coordinator.raft.storage import recovery
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from holdfast_coordinator.raft.core.election import Election
+    from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.membership.configuration import Configuration
+    from holdfast_coordinator.raft.membership.reconfiguration import Membership
+    from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+
+
+def restoring(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
+    """Let the host read a snapshot, step by step. Raises `EngineFailure` if it cannot."""
+    try:
+        yield from host.restore(info.index, info.term, payload)
+    except ValueError as error:
+        raise EngineFailure(
+            f"the snapshot of entry {info.index} cannot be used by this version of holdfast: {error}"
+        ) from error
+
+
+@dataclass(slots=True)
+class Installation:
+    """A snapshot that has arrived whole, while the host reads it step by step. When that is done, the offer of
+    this stamp is acknowledged."""
+
+    snapshot: SnapshotWriter
+    members: Configuration | None
+    """What stands in it in front of the state."""
+    steps: Generator[None, None, None]
+    peer: str
+    term: int
+    stamp: int
+
+
+class SnapshotInstaller:
+    """Without a store, snapshots are ignored."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        election: Election,
+        membership: Membership,
+        store: SnapshotStore | None,
+    ) -> None:
+        self._replica = replica
+        self._election = election
+        self._membership = membership
+        self._store = store
+        self._receiver = None if store is None else SnapshotReceiver(store)
+        self.installation: Installation | None = None
+        """Of the snapshot that the host still reads."""
+
+    def on_snapshot(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
+        """A leader's offer of a snapshot, or a piece of it."""
+        if not self._election.heard_leader(peer, message.term):
+            return
+        replica = self._replica
+        heartbeat = {"type": "append_entries", "term": message.term}
+        replica.port.deliver(peer, heartbeat | {"commit_index": replica.raft.commit_index})
+        term, receiver = replica.raft.term, self._receiver
+        if receiver is None:
+            return replica.drop("snapshot where none is kept")
+        if isinstance(message, SnapshotOffer) and replica.has_entry(
+            message.index, message.last_term
+        ):
+            # Going back to the snapshot would drop what was acknowledged after it (D10).
+            receiver.discard()
+            return replica.send(peer, Ack(term, message.index + 1, True, False, message.stamp))
+        received = (
+            self._offered(peer, message, receiver)
+            if isinstance(message, SnapshotOffer)
+            else receiver.take(message.index, message.offset, message.data)
+        )
+        if received is None:
+            return replica.drop("piece of a snapshot out of order")
+        try:
+            complete = receiver.complete()
+        except SnapshotFileError:
+            replica.drop("snapshot that is not what was offered")
+            return replica.send(peer, SnapshotAnswer(term, message.stamp, message.index, 0, True))
+        if complete is not None:
+            self.begin(complete, peer, message.stamp)
+        return replica.send(
+            peer, SnapshotAnswer(term, message.stamp, message.index, received, False)
+        )
+
+    def _offered(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
+        """How many bytes of it are here."""
+        info = SnapshotInfo(offer.index, offer.last_term, offer.length, offer.digest)
+        installation = self.installation
+        if installation is None or installation.snapshot.info != info:
+            return receiver.offered(info)
+        installation.peer, installation.term, installation.stamp = peer, offer.term, offer.stamp
+        return info.length
+
+    def begin(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
+        """From now on every tick lets the host read a piece. A newer snapshot takes the place of one that is
+        not read yet."""
+        self._abandon()
+        assert self._store is not None  # noqa: S101 - a receiver has a store
+        members, state = configuration.unwrap(self._store.payload(snapshot))
+        steps = restoring(self._replica.host, snapshot.info, state)
+        self.installation = Installation(
+            snapshot, members, steps, peer, self._replica.raft.term, stamp
+        )
+
+    def advance(self) -> None:
+        """In each tick: let the host read on; install the snapshot when it has read all."""
+        installation, replica = self.installation, self._replica
+        if installation is None:
+            return
+        info = installation.snapshot.info
+        if replica.has_entry(info.index, info.term):
+            # Another leader had the entries, and sent them meanwhile (D10).
+            return self._abandon()
+        try:
+            return next(installation.steps)
+        except StopIteration:
+            self.installation = None
+        self._install(installation)
+        term = replica.raft.term
+        if installation.term == term:
+            ack = Ack(term, info.index + 1, True, False, installation.stamp)
+            replica.send(installation.peer, ack)
+        return None
+
+    def close(self) -> None:
+        """Let go of the file that is being received."""
+        if self._receiver is not None:
+            self._receiver.close()
+
+    def _abandon(self) -> None:
+        installation, self.installation = self.installation, None
+        if installation is not None and self._store is not None:
+            installation.steps.close()
+            self._store.remove(installation.snapshot.name)
+
+    def _install(self, installation: Installation) -> None:
+        """Replace log and state by a whole, verified snapshot of a leader. The host has come first, because
+        it might not be able to read it; then the snapshot is made durable, then the log is reset to it. A
+        crash in between leaves the old state, or what `recovery` finishes."""
+        replica, store, snapshot = self._replica, self._store, installation.snapshot
+        info = snapshot.info
+        assert store is not None  # noqa: S101 - a receiver has a store
+        store.adopt(snapshot.name, info)
+        recovery.reset(replica.journal, info)
+        replica.raft.continue_from(info.index)
+        self._membership.installed(installation.members)
+        store.drop_older()
+        replica.bytes_since_snapshot = 0
+        replica.stats.snapshots_installed += 1

@@ -1,0 +1,1 @@
+"""Durable Raft state: the data directory, the journal and the vote."""

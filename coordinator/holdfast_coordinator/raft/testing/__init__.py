@@ -1,0 +1,1 @@
+"""In-memory disks, clusters and engines for tests and the simulator."""

@@ -1,0 +1,69 @@
+"""The control of `--without-once`: handlers built from `lock` and `complete`. They charge twice; do not copy them.
+
+They have a lock, a done record, a stable idempotency key and a fenced ledger, but no record of the attempt:
+
+    time 0  worker A charges, and fails before `complete`
+    time 1  the provider forgets the idempotency key
+    time 2  worker B finds the lock free and charges again; the ledger shows one payment
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from holdfast import DAY, AlreadyDone, AsyncClient
+from holdfast.fencing.idempotency import idempotency_uuid
+from holdfast_demo.handler import Handlers, NotCollected
+from holdfast_ledger import AsyncLedger
+
+if TYPE_CHECKING:
+    from holdfast_demo.provider_client import ProviderClient
+
+
+def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedger) -> Handlers:
+    """Create collect and refund handlers that do not use `once`."""
+
+    async def collect(payment: str, customer: str, amount: int, currency: str) -> str:
+        try:
+            async with hf.lock(f"payments/{payment}/collect", wait=5) as grant:
+                key = idempotency_uuid(payment, "collect")
+                reference = await provider.charge(payment, customer, amount, currency, key)
+                await ledger.capture(
+                    grant,
+                    payment=payment,
+                    customer=customer,
+                    amount=amount,
+                    currency=currency,
+                    exist_ok=True,
+                )
+                await grant.complete(reference, retain=DAY)
+                return reference
+        except AlreadyDone as done:
+            return done.result
+
+    async def refund(
+        payment: str, refund_id: str, customer: str, amount: int, currency: str
+    ) -> str:
+        try:
+            async with hf.lock(f"payments/{payment}/refunds/{refund_id}", wait=5) as grant:
+                if await ledger.payment(payment) is None:
+                    raise NotCollected(f"payment {payment} has not been collected")
+                key = idempotency_uuid(payment, f"refund {refund_id}")
+                reference = await provider.refund(
+                    payment, refund_id, customer, amount, currency, key
+                )
+                await ledger.refund(
+                    grant,
+                    payment=payment,
+                    refund_id=refund_id,
+                    customer=customer,
+                    amount=amount,
+                    currency=currency,
+                    exist_ok=True,
+                )
+                await grant.complete(reference, retain=DAY)
+                return reference
+        except AlreadyDone as done:
+            return done.result
+
+    return Handlers(collect, refund)

@@ -1,0 +1,117 @@
+"""The messages between a worker and the director: one JSON object a line, over a socket pair that the worker inherits.
+
+There is no port, so no other process can connect. If either process ends, the other one reads the end of the stream.
+
+    link   director: {"settings": {...}}                 worker: {"ready": true}
+           director: {"delivery": 7, "message": {...}}   worker: a `Report`
+           director: {"end": true}
+    gate   worker: {"delivery": 7, "step": ...}          director: {"fault": ...}
+
+The gate is a second, blocking pair, so that the thread of a ledger write can use it too.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast_demo.faults import Fault, Step
+
+if TYPE_CHECKING:
+    import asyncio
+    import socket
+
+LINE_BYTES_MAX: Final = 16 * 1024
+"""A message of at most 8 KiB, escaped, with a little around it."""
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """The settings of a worker process. Seconds are floats."""
+
+    worker: str
+    endpoints: str
+    books: str
+    without_fence: bool
+    ttl_seconds: float
+    provider: str
+    provider_timeout_seconds: float
+    without_once: bool
+
+
+class Outcome(StrEnum):
+    """How the handler of a delivery ended."""
+
+    DONE = auto()
+    ALREADY_DONE = auto()
+    DECLINED = auto()
+    MISMATCH = auto()
+    NOT_COLLECTED = auto()
+    LOOKUP_FAILED = auto()
+    RETRY = auto()
+
+
+@dataclass
+class Report:
+    """A worker's report on one delivery."""
+
+    delivery: int
+    outcome: Outcome
+    detail: str
+    booked: bool = False
+    """Whether the books accepted a write."""
+    stale: tuple[int, int] | None = None
+    """The fence of a refused write, and the highest fence that the ledger had seen."""
+
+
+class LinkClosed(Exception):
+    """The other process has ended."""
+
+
+async def receive(reader: asyncio.StreamReader) -> dict[str, Any]:
+    """Return the next object. Raises `LinkClosed`."""
+    try:
+        line = await reader.readline()
+    except (ConnectionError, ValueError) as error:
+        raise LinkClosed(str(error)) from None
+    if not line.endswith(b"\n"):
+        raise LinkClosed("the stream has ended")
+    answer = json.loads(line)
+    if not isinstance(answer, dict):
+        raise LinkClosed("not an object")
+    return answer
+
+
+async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | Report) -> None:
+    """Send one object. Raises `LinkClosed`."""
+    try:
+        writer.write(msgspec.json.encode(body) + b"\n")
+        await writer.drain()
+    except ConnectionError as error:
+        raise LinkClosed(str(error)) from None
+
+
+class GateClient:
+    """The worker's end of the gate."""
+
+    def __init__(self, gate: socket.socket) -> None:
+        self._socket = gate
+        self._lock = threading.Lock()  # the thread of a cancelled handler may still be waiting
+
+    def ask(self, delivery: int, step: Step) -> Fault | None:
+        """Report a step, and block until the director answers with a fault or None. Raises `LinkClosed`."""
+        request = msgspec.json.encode({"delivery": delivery, "step": step})
+        try:
+            with self._lock:
+                self._socket.sendall(request + b"\n")
+                answer = self._socket.recv(LINE_BYTES_MAX)
+        except ConnectionError as error:
+            raise LinkClosed(str(error)) from None
+        if not answer:
+            raise LinkClosed("the stream has ended")
+        return msgspec.json.decode(answer, type=dict[str, Fault | None])["fault"]

@@ -1,0 +1,280 @@
+"""The payment messages of a file: what each record means, and whether the file as a whole can be right.
+
+The rule: a malformed record is reported with its line, skipped, and counted. If the whole file is in doubt, a `MessagesError` has
+the line, the value and what to do: amounts that are not in minor units, ids that a spreadsheet has changed, two messages that
+contradict each other. A message has `payment_id`, `customer`, `action` (collect or refund), `amount` (an integer of minor units)
+and `currency`. An optional `refund_id` distinguishes the refunds of one payment. Other columns are ignored.
+`tables` reads the formats; nothing here knows locks or ledgers.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import unicodedata
+from array import array
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from holdfast.reading import spelling
+from holdfast_demo import tables
+from holdfast_demo.message_store import Message as Message
+from holdfast_demo.message_store import Messages, conflicts, joined, look
+from holdfast_demo.retyped import Ids, retyped
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+FIELDS: Final = ("payment_id", "customer", "action", "amount", "currency")
+ACTIONS: Final = ("collect", "refund")
+
+MESSAGES_MAX: Final = 1_000_000
+"""They are kept in memory, and a million of them are worked on for an hour."""
+
+MALFORMED_KEPT_MAX: Final = 20
+"""So many malformed lines are shown; all are counted."""
+
+NAME_BYTES_MAX: Final = 256
+"""Of a payment id; the ledger's limit."""
+
+CUSTOMER_BYTES_MAX: Final = 200
+"""Of a customer: with what stands around it in `lock_key`, within the 512 bytes of a key, and within the ledger's limit."""
+
+REFUND_ID_BYTES_MAX: Final = 200
+"""Together with a payment id, a refund id must fit the 512 bytes of a key."""
+
+AMOUNT_MINOR_MAX: Final = 10**12
+"""The ledger's limit."""
+
+_PROGRESS_LINES: Final = 1 << 15
+"""How often the progress is reported: several times a second."""
+
+_PLAIN: Final = re.compile(
+    r"[A-Za-z0-9][A-Za-z0-9_./:@-]{0,199}\0[A-Za-z0-9][A-Za-z0-9_./:@-]{0,199}\0(?:collect|refund)\0[1-9][0-9]{0,11}\0[A-Z]{3}"
+)
+"""A message that is right as it stands, joined. Whatever else there is, is looked at part by part."""
+
+_DIGITS: Final = re.compile(r"[0-9]{1,15}")
+_MAJOR: Final = re.compile(
+    r"[^\w.,]{0,3}(?:[A-Za-z]{1,3})?\s*[-+]?[0-9][0-9.,'\s]*(?:[Ee]\+?[0-9]+)?[^\w.,]{0,3}(?:[A-Za-z]{1,3})?"
+)
+"""A number that is no plain integer: 19.99, 1.999,00, 29 EUR, 5E+05."""
+_CURRENCY: Final = re.compile(r"[A-Z]{3}")
+_FORMULA_TEXT: Final = re.compile(r'="(.*)"')
+"""How a spreadsheet marks a cell of digits as text."""
+
+
+class MessagesError(Exception):
+    """The file cannot be used at all; `str()` is a sentence for the user."""
+
+
+@dataclass(frozen=True)
+class Malformed:
+    """A line that is no message. `line` counts from 1."""
+
+    line: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class Intake:
+    """What a file had: the messages in their order, the first malformed lines, and the number of all malformed ones."""
+
+    messages: Sequence[Message]
+    malformed: tuple[Malformed, ...]
+    malformed_count: int
+
+
+def read_messages(path: Path, progress: Callable[[float], None] | None = None) -> Intake:
+    """Read and judge a file of messages: JSON Lines, a JSON array, or CSV with a header. `progress` is called with the share that
+    has been read.
+
+    Raises `MessagesError` if it cannot be read, holds more than `MESSAGES_MAX` messages, or cannot be what its owner meant.
+    """
+    try:
+        with tables.opened(path, FIELDS, optional="refund_id") as table:
+            if table.has_more_lines_than(MESSAGES_MAX):
+                raise _TooMany
+            return _Judge(table, progress).judged()
+    except OSError as error:
+        raise MessagesError(f"{path}: {error.strerror or error}") from None
+    except _TooMany:
+        detail = f"more than {MESSAGES_MAX} messages; the demo keeps them in memory"
+        raise MessagesError(f"{path}: {detail}") from None
+    except (tables.Refused, _Doubt) as refused:
+        raise MessagesError(f"{path}: {refused}") from None
+
+
+class _TooMany(Exception):
+    """There is no use in reading on."""
+
+
+class _Doubt(Exception):
+    """The whole file is in doubt, not this line alone."""
+
+
+class _Judge:
+    """One file, read once."""
+
+    def __init__(self, table: tables.Table, progress: Callable[[float], None] | None) -> None:
+        self._table = table
+        self._progress = progress
+        self._messages = Messages()
+        self._lines = array("Q")
+        self._looks = array("q")
+        self._ids = {name: Ids(name) for name in ("payment_id", "customer", "refund_id")}
+        self._malformed: list[Malformed] = []
+        self._malformed_count = 0
+
+    def judged(self) -> Intake:
+        """Raises `_Doubt`, `_TooMany` and `tables.Refused`."""
+        self._read()
+        for ids in self._ids.values():
+            if (doubt := ids.doubt()) is not None:
+                raise _Doubt(doubt)
+        self._compare()
+        return Intake(self._messages, tuple(self._malformed), self._malformed_count)
+
+    def _read(self) -> None:
+        # A million lines go through here: what is plain is taken with one look.
+        is_typed, is_plain = self._table.is_typed, _PLAIN.fullmatch
+        see_payment, see_customer = self._ids["payment_id"].see, self._ids["customer"].see
+        add, add_line, add_look = self._messages.add, self._lines.append, self._looks.append
+        for count, (line, cells) in enumerate(self._table.rows()):
+            if count and not count % _PROGRESS_LINES and self._progress is not None:
+                self._progress(self._table.share_read)
+            if isinstance(cells, str):
+                self._skip(line, cells)
+                continue
+            payment, customer, action, amount, currency, refund_id = cells
+            try:
+                written = f"{payment}\0{customer}\0{action}\0{amount}\0{currency}"
+                if (
+                    type(payment) is not str
+                    or type(customer) is not str
+                    or (is_typed and type(amount) is not int)
+                    or refund_id not in (None, "")
+                    or is_plain(written) is None
+                ):
+                    payment, customer, written = self._looked_at(line, cells)
+            except ValueError as error:
+                self._skip(line, str(error))
+                continue
+            if payment[0] <= "9":
+                see_payment(line, payment)
+            if customer[0] <= "9":
+                see_customer(line, customer)
+            add(written)
+            add_line(line)
+            add_look(look(payment))
+            if len(self._lines) > MESSAGES_MAX:
+                raise _TooMany
+
+    def _skip(self, line: int, reason: str) -> None:
+        self._malformed_count += 1
+        if len(self._malformed) < MALFORMED_KEPT_MAX:
+            self._malformed.append(Malformed(line, reason))
+
+    def _looked_at(self, line: int, cells: Sequence[object]) -> tuple[str, str, str]:
+        """Payment, customer, and the message as it is kept. Raises ValueError that names the field, and `_Doubt`."""
+        is_typed = self._table.is_typed
+        *seen, refund_id = [_seen(cell, is_typed=is_typed) for cell in cells]
+        for name, cell in zip(FIELDS, seen, strict=True):
+            if cell is None or (cell == "" and not is_typed):
+                raise ValueError(f"{name}: missing")
+        payment, customer = seen[:2]
+        action, amount, currency = map(_half_width, seen[2:])
+        minor = _amount(line, amount, is_typed=is_typed)
+        if not isinstance(currency, str) or not _CURRENCY.fullmatch(currency.upper()):
+            raise ValueError("currency: three letters such as EUR are needed")
+        if not isinstance(action, str) or action.lower() not in ACTIONS:
+            raise ValueError(f"action: {' or '.join(ACTIONS)} is needed")
+        payment = _name(line, "payment_id", payment, NAME_BYTES_MAX)
+        customer = _name(line, "customer", customer, CUSTOMER_BYTES_MAX)
+        written = joined(payment, customer, action.lower(), minor, currency.upper())
+        if action.lower() == "refund" and refund_id not in (None, ""):
+            text = str(refund_id) if type(refund_id) is int else refund_id
+            refund_id = _name(line, "refund_id", text, REFUND_ID_BYTES_MAX)
+            self._ids["refund_id"].see(line, refund_id)
+            written += f"\0{refund_id}"
+        return payment, customer, written
+
+    def _compare(self) -> None:
+        found, count = conflicts(self._messages, self._looks)
+        if not found:
+            return
+        told = []
+        for each in found:
+            first, second = self._messages[each.first], self._messages[each.second]
+            told.append(
+                f"line {self._lines[each.second]}: payment {second.payment!r} ({second.action} {second.terms}) is not payment "
+                f"{first.payment!r} of line {self._lines[each.first]} ({first.action} {first.terms}): {each.reason}; correct it, "
+                "or give it an id of its own"
+            )
+        if count > len(found):
+            told.append(f"and {count - len(found)} more")
+        raise _Doubt("\n".join(told))
+
+
+def _seen(cell: object, *, is_typed: bool) -> object:
+    """A value as a reader of the file sees it."""
+    if not isinstance(cell, str):
+        return cell
+    seen = spelling.as_seen(cell)
+    formula = None if is_typed else _FORMULA_TEXT.fullmatch(seen)
+    return seen if formula is None else spelling.as_seen(formula[1])
+
+
+def _half_width(cell: object) -> object:
+    """Letters and digits as a keyboard has them, and not in the full width of an Asian one."""
+    return unicodedata.normalize("NFKC", cell) if isinstance(cell, str) else cell
+
+
+def _amount(line: int, amount: object, *, is_typed: bool) -> int:
+    """In minor units. Raises ValueError, and `_Doubt` for what says that the file's amounts are in another unit."""
+    if isinstance(amount, str) and not is_typed and _DIGITS.fullmatch(amount):
+        amount = int(amount)
+    if isinstance(amount, str) and (how := retyped(amount)) is not None:
+        raise _Doubt(f"line {line}: amount {amount!r} {how}")
+    if (isinstance(amount, float) and math.isfinite(amount)) or (
+        isinstance(amount, str) and not amount.isdecimal() and _MAJOR.fullmatch(amount)
+    ):
+        detail = (
+            f"line {line}: amount {str(amount)!r} is not in minor units, so the others may not be, either: write each as a whole "
+            "number of cents or what the currency's smallest unit is (19.99 EUR is 1999, and 20 EUR is 2000)"
+        )
+        raise _Doubt(detail)
+    if isinstance(amount, bool) or not isinstance(amount, int):
+        raise ValueError("amount: an integer of minor units is needed, without quotation marks")  # noqa: TRY004 - every fault of a line is one kind of error
+    if not 1 <= amount <= AMOUNT_MINOR_MAX:
+        raise ValueError(f"amount: between 1 and {AMOUNT_MINOR_MAX} is needed")
+    return amount
+
+
+def _name(line: int, field: str, value: object, bytes_max: int) -> str:
+    """An id as it is kept. Raises ValueError, and `_Doubt` for what says that a program has changed the file's ids."""
+    if isinstance(value, float):
+        value = str(value)
+    if not isinstance(value, str):
+        raise ValueError(f"{field}: text is needed")  # noqa: TRY004 - every fault of a line is one kind of error
+    if (how := retyped(value)) is not None:
+        raise _Doubt(f"line {line}: {field} {value!r} {how}")
+    if any("\udc80" <= character <= "\udcff" for character in value):
+        detail = (
+            f"line {line}: {field} is not UTF-8 text; save the file as UTF-8 (in Excel: CSV UTF-8)"
+        )
+        raise _Doubt(detail)
+    try:
+        length = len(value.encode())
+    except UnicodeEncodeError:
+        raise ValueError(f"{field}: not valid Unicode text") from None
+    if not 1 <= length <= bytes_max:
+        raise ValueError(f"{field}: 1 to {bytes_max} bytes are needed")
+    if (hidden := spelling.hidden(value)) is not None:
+        if hidden[0] < " " or "\x7f" <= hidden[0] < "\xa0":
+            raise ValueError(f"{field}: contains a control character")
+        raise ValueError(
+            f"{field}: contains {spelling.described(hidden[0])}, which is invisible; delete it"
+        )
+    return value

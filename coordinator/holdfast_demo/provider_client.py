@@ -1,0 +1,93 @@
+"""The HTTP client of the simulated provider. It stands for a provider's SDK, and never retries."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from holdfast_demo.message_store import Message, Order
+from holdfast_demo.provider import Declined as Declined
+from holdfast_demo.provider import LookupFailed, Statement
+
+STATEMENT_TIMEOUT_SECONDS: Final = 60.0
+"""Enough for the process to start on a busy machine, or to list a million movements."""
+
+
+class NoResponse(Exception):
+    """The provider did not answer. It may have executed the request."""
+
+
+class ProviderClient:
+    """Calls the provider. Every method raises `NoResponse` on a timeout or a connection error."""
+
+    def __init__(self, url: str, timeout_seconds: float = STATEMENT_TIMEOUT_SECONDS) -> None:
+        self._url = url
+        self._timeout = aiohttp.ClientTimeout(total=timeout_seconds)
+
+    async def charge(
+        self, payment: str, customer: str, amount: int, currency: str, idempotency_key: str
+    ) -> str:
+        """Charge a customer and return the reference. Raises `Declined`."""
+        request = Message(payment, customer, "collect", amount, currency)
+        return await self._execute(request, idempotency_key)
+
+    async def refund(
+        self,
+        payment: str,
+        refund_id: str,
+        customer: str,
+        amount: int,
+        currency: str,
+        idempotency_key: str,
+    ) -> str:
+        """Refund all or part of a charge and return the reference. Raises `Declined`."""
+        request = Message(payment, customer, "refund", amount, currency, refund_id)
+        return await self._execute(request, idempotency_key)
+
+    async def find_charge(self, payment: str) -> str | None:
+        """Return the reference of a payment's charge, or None. Raises `LookupFailed`."""
+        return await self._find(Order(payment, "collect"))
+
+    async def find_refund(self, payment: str, refund_id: str) -> str | None:
+        """Return the reference of a refund, or None. Raises `LookupFailed`."""
+        return await self._find(Order(payment, "refund", refund_id))
+
+    async def statement(self) -> Statement:
+        """Fetch the provider's books."""
+        return msgspec.json.decode(await self._request("GET", "/statement"), type=Statement)
+
+    async def _execute(self, request: Message, idempotency_key: str) -> str:
+        headers = {"Idempotency-Key": idempotency_key}
+        body = await self._request("POST", "/execute", msgspec.json.encode(request), headers)
+        return msgspec.json.decode(body, type=str)
+
+    async def _find(self, order: Order) -> str | None:
+        body = await self._request("POST", "/find", msgspec.json.encode(order))
+        reference: str | None = msgspec.json.decode(body)
+        return reference
+
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        headers: dict[str, str] | None = None,
+    ) -> bytes:
+        url = self._url + path
+        try:
+            async with aiohttp.request(
+                method, url, data=body, headers=headers, timeout=self._timeout
+            ) as response:
+                if response.status == HTTPStatus.PAYMENT_REQUIRED:
+                    raise Declined(await response.text())
+                if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                    raise LookupFailed(await response.text())
+                response.raise_for_status()
+                return await response.read()
+        except (TimeoutError, aiohttp.ClientError) as error:
+            raise NoResponse(
+                f"the provider did not answer {url}: {type(error).__name__}"
+            ) from error

@@ -1,0 +1,56 @@
+"""The sample messages of the demo, and the small generator that wrote them.
+
+The rule: the committed file is exactly what `generate()` gives (a test compares them). To change the sample, change this file and
+run `python -m holdfast_demo.sample > sample_messages.jsonl` in this folder.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+from pathlib import Path
+from typing import Final
+
+from holdfast_demo.provider import DECLINED_CUSTOMER, IN_DOUBT_CUSTOMER
+
+SAMPLE_FILE: Final = Path(__file__).parent / "sample_messages.jsonl"
+
+_SEED: Final = 20
+_CUSTOMERS: Final = 60
+_PAYMENTS: Final = 120
+_REFUNDS: Final = ((200, 200), (), (), (), (250,), (), (), (), (100, 300), (), (), ())
+"""The partial refunds of consecutive payments, repeating."""
+_TEST_CUSTOMERS: Final = dict.fromkeys((7, 24, 51, 83, 110), DECLINED_CUSTOMER) | {
+    42: IN_DOUBT_CUSTOMER
+}
+
+
+def generate() -> list[dict[str, object]]:
+    """Return the collects and partial refunds of the sample, each message twice."""
+    rng = random.Random(_SEED)  # noqa: S311 - a sample, not a secret  # nosec B311
+    orders: list[tuple[float, dict[str, object]]] = []
+    for number in range(1, _PAYMENTS + 1):
+        collect: dict[str, object] = {
+            "payment_id": f"pay-{number:04d}",
+            "customer": _TEST_CUSTOMERS.get(number, str(1000 + rng.randrange(_CUSTOMERS))),
+            "action": "collect",
+            "amount": rng.choice((499, 999, 1999, 2495, 4900, 12900)),
+            "currency": rng.choice(("EUR", "EUR", "EUR", "USD", "GBP")),
+        }
+        place = rng.random() * 0.8
+        orders.append((place, collect))
+        for index, amount in enumerate(_REFUNDS[(number - 1) % len(_REFUNDS)], 1):
+            refund = collect | {"action": "refund", "amount": amount, "refund_id": f"r{index}"}
+            orders.append((place + rng.random() * 0.2, refund))
+    orders += [(place + rng.random() * 0.1, order) for place, order in orders]
+    return [order for _, order in sorted(orders, key=lambda placed: placed[0])]
+
+
+def as_text() -> str:
+    """Return the sample as JSON Lines."""
+    return "".join(json.dumps(order, separators=(",", ":")) + "\n" for order in generate())
+
+
+if __name__ == "__main__":
+    sys.stdout.write(as_text())

@@ -1,0 +1,241 @@
+"""Prepares the demo (arguments, a temporary directory, signals, the cluster), and cleans up after it.
+
+The rule: Ctrl-C or SIGTERM at any moment cleans up as a success does. The directory is kept only after an error, and its name is
+printed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from rich.console import Console
+
+import holdfast
+from holdfast.runtime.signals import answered
+from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
+from holdfast_demo import handler
+from holdfast_demo.books import FencedBooks, NaiveBooks
+from holdfast_demo.director import DemoError, Director, Plan
+from holdfast_demo.messages import MESSAGES_MAX, Intake, MessagesError, read_messages
+from holdfast_demo.provider import TEST_CUSTOMERS
+from holdfast_demo.provider_client import NoResponse, ProviderClient
+from holdfast_demo.provider_server import run_provider
+from holdfast_demo.reconciliation import reconcile
+from holdfast_demo.report import show_summary
+from holdfast_demo.sample import SAMPLE_FILE
+from holdfast_demo.summary import Summary
+from holdfast_demo.view import View, show_malformed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_demo.books import Books
+
+WORKERS_MIN: Final = 2
+"""Another worker must overtake the frozen one."""
+
+WORKERS_MAX: Final = 64
+"""Each is a Python process of some 50 MB."""
+
+
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class _Output(Console):
+    """Standard output. `unread` is called when nobody reads it any more, as in `holdfast demo | head`."""
+
+    unread: Callable[[], object] = sys.exit
+
+    def on_broken_pipe(self) -> None:
+        with suppress(SystemExit):
+            super().on_broken_pipe()  # what is written from now on goes nowhere
+        self.unread()
+
+
+class _Interrupted(Exception):
+    """A signal asked the demo to end."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+def run(
+    messages: Path | None,
+    workers: int,
+    *,
+    without_fence: bool,
+    json_output: bool,
+    seed: int | None,
+    ui: bool = False,
+    without_once: bool = False,
+) -> int:
+    """See `holdfast_demo.run_demo`."""
+    out, err = _Output(), Console(stderr=True)
+    if not WORKERS_MIN <= workers <= WORKERS_MAX:
+        err.print(
+            f"the demo needs {WORKERS_MIN} to {WORKERS_MAX} workers, not {workers}", markup=False
+        )
+        return 2
+    try:
+        intake = _read(SAMPLE_FILE if messages is None else messages, err)
+    except MessagesError as error:
+        err.print(str(error), markup=False, soft_wrap=True)
+        return 2
+    view = View(out, quiet=json_output)
+    show_malformed(view, intake)
+    if not any(message.action == "collect" for message in intake.messages):
+        found = "no collect" if intake.messages else "not one usable message"
+        err.print(
+            f"{messages}: {found} in it, so there is nothing to show", markup=False, soft_wrap=True
+        )
+        return 2
+    if all(each.customer in TEST_CUSTOMERS for each in intake.messages if each.action == "collect"):
+        err.print(
+            f"{messages}: every collect is for a test customer; add one that can succeed",
+            markup=False,
+            soft_wrap=True,
+        )
+        return 2
+    chosen = secrets.randbits(32) if seed is None else seed
+    plan = Plan(
+        intake.messages, workers, without_fence, chosen, is_watched=ui, without_once=without_once
+    )
+    directory = Path(tempfile.mkdtemp(prefix="holdfast-demo-"))
+    try:
+        summary = asyncio.run(_run_until_signalled(plan, intake, directory, view, out))
+    except (DemoError, LocalClusterError, NoResponse, holdfast.HoldfastError) as error:
+        err.print(
+            f"the demo could not continue: {error}\nwhat the processes wrote is in {directory}",
+            markup=False,
+        )
+        return 1
+    except _Interrupted as interrupted:
+        shutil.rmtree(directory, ignore_errors=True)
+        err.print("interrupted; everything was stopped", markup=False, soft_wrap=True)
+        return 128 + interrupted.number
+    if json_output:
+        out.file.write(json.dumps(summary.as_json() | {"seed": plan.seed}) + "\n")
+    else:
+        show_summary(out, summary)
+        view.say(_closing_words(plan))
+    if summary.ok or without_fence or without_once:
+        shutil.rmtree(directory, ignore_errors=True)
+    else:
+        err.print(f"what the processes wrote is in {directory}", markup=False, soft_wrap=True)
+    return 0 if summary.ok else 1
+
+
+def _closing_words(plan: Plan) -> str:
+    if plan.without_once or plan.without_fence:
+        return "\nThis run is a control and is expected to fail. Compare with: holdfast demo"
+    return (
+        f"\nThe handlers: {handler.__file__}\n"
+        "See a plain lock charge twice under these faults: holdfast demo --without-once"
+    )
+
+
+async def _until_cancelled() -> None:
+    """The signal ends the watching, and not the demo, which is over."""
+    with suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+
+
+def _read(messages: Path, err: Console) -> Intake:
+    """Read the messages; a person who waits for a long file sees how far it is."""
+
+    def tell(share: float) -> None:
+        if err.is_terminal:
+            err.print(f"reading the messages: {share:4.0%}", end="\r")
+
+    try:
+        return read_messages(messages, tell)
+    finally:
+        if err.is_terminal:
+            err.print(" " * 30, end="\r")
+
+
+async def _run_until_signalled(
+    plan: Plan, intake: Intake, directory: Path, view: View, out: _Output
+) -> Summary:
+    """Run the play in a task that a signal cancels once, so that a second Ctrl-C cannot stop the clearing away."""
+    loop = asyncio.get_running_loop()
+    play = asyncio.ensure_future(_play(plan, intake, directory, view))
+    received: list[int] = []
+
+    def interrupt(number: int) -> None:
+        if number == signal.SIGHUP:
+            out.quiet = True  # the terminal is closed: to write there is an error
+        if not received:
+            play.cancel()
+        received.append(number)
+
+    signals = answered(STOP_SIGNALS)
+    for number in signals:
+        loop.add_signal_handler(number, interrupt, number)
+    out.unread = partial(interrupt, signal.SIGPIPE)
+    try:
+        with suppress(asyncio.CancelledError):
+            return await play
+    finally:
+        for number in signals:
+            loop.remove_signal_handler(number)
+    raise _Interrupted(received[0] if received else signal.SIGINT)
+
+
+async def _play(plan: Plan, intake: Intake, directory: Path, view: View) -> Summary:
+    path = directory / "books.db"
+    books: Books = NaiveBooks(path) if plan.without_fence else FencedBooks(path)
+    handlers = "`lock` and `complete`" if plan.without_once else "`once`"
+    with closing(books):
+        view.say(
+            f"Running {len(plan.messages)} payment messages through {handlers} (seed {plan.seed})."
+        )
+        view.say(f"Starting 3 nodes, a payment provider and {plan.workers} workers in {directory}")
+        limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
+        async with (
+            run_provider(plan.provider_seconds, directory / "provider.log") as provider_url,
+            LocalCluster(directory / "cluster", settings=limits) as cluster,
+        ):
+            provider = ProviderClient(provider_url)
+            await provider.statement()  # wait until it has started
+            director = Director(plan, cluster, path, provider_url, view.update)
+            if plan.is_watched:
+                view.say(f"watch it at {cluster.url(cluster.names[0])}/ui/")
+            with view:
+                await director.run()
+            statement = await provider.statement()
+            in_doubt = await _list_keys_in_doubt(cluster.endpoints)
+            if plan.is_watched:
+                view.say(
+                    "the cluster runs on for the console; Ctrl-C ends it and shows the figures"
+                )
+                await _until_cancelled()
+        findings = reconcile(plan.messages, statement, books.movements(), in_doubt)
+        return Summary(
+            director.scene,
+            findings,
+            books.is_balanced(),
+            statement.timeouts,
+            intake.malformed_count,
+        )
+
+
+async def _list_keys_in_doubt(endpoints: str) -> set[str]:
+    keys: set[str] = set()
+    after = None
+    async with holdfast.connect(endpoints) as client:
+        while True:
+            page = await client.closures(by="in_doubt", after=after)
+            keys.update(each.key for each in page.closed)
+            if (after := page.next) is None:
+                return keys

@@ -1,0 +1,113 @@
+"""The result of a demo: the checks that decide its exit code, and the object that `--json` prints."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from holdfast_demo.provider import IN_DOUBT_CUSTOMER
+from holdfast_demo.reconciliation import Status, add_up
+
+if TYPE_CHECKING:
+    from holdfast_demo.reconciliation import Finding
+    from holdfast_demo.scene import Scene
+
+
+@dataclass(frozen=True)
+class Summary:
+    """A finished demo."""
+
+    scene: Scene
+    findings: list[Finding]
+    ledger_balanced: bool
+    provider_timeouts: int
+    malformed_lines: int
+
+    @property
+    def violations(self) -> list[Finding]:
+        return [each for each in self.findings if each.status.is_violation]
+
+    @property
+    def in_doubt(self) -> list[Finding]:
+        return [each for each in self.findings if each.status is Status.IN_DOUBT]
+
+    @property
+    def promises(self) -> dict[str, bool]:
+        """Each check, and whether it passed."""
+        scene, frozen = self.scene, self.scene.frozen
+        agree = all(
+            each.provider == each.ledger or each.status is Status.IN_DOUBT for each in self.findings
+        )
+        # Without this check, a `recover` that never works would pass by leaving every interrupted order in doubt.
+        recovered = all(each.message.customer == IN_DOUBT_CUSTOMER for each in self.in_doubt)
+        overtaken = frozen is not None and frozen.overtaken_by is not None
+        refused = frozen is not None and frozen.late_write == "stale"
+        return {
+            "provider and ledger agree on every order that is not in doubt": agree,
+            "each order happened once, was declined, or is listed as in doubt": not self.violations,
+            "an order is in doubt only if the provider cannot look it up": recovered,
+            "no message is left over": scene.settled == scene.messages,
+            "the leader was killed, and came back": scene.leader_back,
+            "a frozen worker was overtaken": overtaken,
+            "its late write was refused as stale": refused,
+            "the ledger balances": self.ledger_balanced,
+        }
+
+    @property
+    def ok(self) -> bool:
+        return all(self.promises.values())
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the result as one object for scripts."""
+        scene, frozen = self.scene, self.scene.frozen
+        counts = Counter(each.status for each in self.findings)
+        due = [
+            each for each in self.findings if each.status is Status.ONCE or each.status.is_violation
+        ]
+        return {
+            "ok": self.ok,
+            "messages": scene.messages,
+            "malformed_lines": self.malformed_lines,
+            "orders": len(self.findings),
+            "payments": len(due),
+            "captured_once": counts[Status.ONCE],
+            "captured_more_than_once": counts[Status.REPEATED],
+            "not_captured": sum(not each.ledger for each in due),
+            "declined": counts[Status.DECLINED] + counts[Status.NOTHING_TO_REFUND],
+            "recovered": len(scene.recovered),
+            "duplicates_ignored": scene.duplicates,
+            "answered_already_done": scene.already_done,
+            "conflicting_duplicates": scene.conflicting,
+            "refused_for_good": scene.rejected,
+            "delivered_again": scene.redelivered,
+            "stale_writes_refused": scene.stale_writes,
+            "frozen_worker": None if frozen is None else frozen.worker,
+            "late_write": None if frozen is None else frozen.late_write,
+            "leader_killed": scene.leader_killed,
+            "longest_without_grant_seconds": round(scene.gaps.longest_seconds, 2),
+            "ledger_balanced": self.ledger_balanced,
+            "provider_timeouts": self.provider_timeouts,
+            "faults": [
+                {"step": step.name.lower(), "fault": fault.name.lower(), "times": times}
+                for (step, fault), times in sorted(scene.faults.items())
+            ],
+            "books": [asdict(total) for total in add_up(self.findings)],
+            "in_doubt": [_finding_json(each) for each in self.in_doubt],
+            "violations": [_finding_json(each) for each in self.violations],
+            "recorded_twice": [
+                {"payment": str(each.message.order), "times": len(each.ledger)}
+                for each in self.findings
+                if len(each.ledger) > 1
+            ],
+            "promises": [{"promise": text, "kept": kept} for text, kept in self.promises.items()],
+        }
+
+
+def _finding_json(finding: Finding) -> dict[str, object]:
+    return {
+        "key": finding.message.order.key,
+        "status": finding.status.name.lower(),
+        "at_provider": len(finding.provider),
+        "in_ledger": len(finding.ledger),
+    }

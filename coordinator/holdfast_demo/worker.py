@@ -1,0 +1,138 @@
+"""A worker process: takes messages from the queue, calls their handler, and reports each outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, cast
+
+from sqlalchemy.exc import OperationalError
+
+import holdfast
+from holdfast.fencing import Stale
+from holdfast_demo import control, handler, link
+from holdfast_demo.books import FencedBooks, NaiveBooks
+from holdfast_demo.faults import Step
+from holdfast_demo.injection import (
+    InjectedError,
+    Injector,
+    InstrumentedLedger,
+    InstrumentedProvider,
+    Trace,
+)
+from holdfast_demo.link import Outcome, Report
+from holdfast_demo.message_store import Message
+from holdfast_demo.provider import Declined, LookupFailed
+from holdfast_demo.provider_client import NoResponse
+
+if TYPE_CHECKING:
+    from holdfast_demo.books import Books
+    from holdfast_demo.injection import Gate
+    from holdfast_ledger import AsyncLedger
+
+_RETRYABLE: Final = (
+    asyncio.CancelledError,
+    InjectedError,
+    NoResponse,
+    OperationalError,
+    holdfast.HoldfastError,
+)
+
+
+class Worker:
+    """Processes one delivery at a time."""
+
+    def __init__(
+        self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
+    ) -> None:
+        self._injector = Injector(gate)
+        provider = InstrumentedProvider(
+            settings.provider, settings.provider_timeout_seconds, self._injector
+        )
+        ledger = cast("AsyncLedger", InstrumentedLedger(books, self._injector))
+        create = control.create_handlers if settings.without_once else handler.create_handlers
+        self._handlers = create(client, provider, ledger)
+
+    async def process(self, delivery: int, message: Message) -> Report:
+        """Run the handler of a message in a task of its own, and return the outcome."""
+        trace = self._injector.trace = Trace(delivery)
+        task = asyncio.create_task(self._handle(message))
+        # Unlike `await task`, this raises only if the worker itself is cancelled.
+        await asyncio.wait([task])
+        report = Report(delivery, *_outcome_of(task, trace))
+        if trace.write is not None:
+            try:
+                await trace.write
+            except Stale as stale:
+                report.stale = (stale.fence, stale.highest)
+            except (OperationalError, holdfast.HoldfastError) as error:
+                report.detail = repr(error)
+            else:
+                report.booked = True
+        return report
+
+    async def _handle(self, message: Message) -> None:
+        terms = (message.customer, message.amount, message.currency)
+        if message.action == "collect":
+            await self._handlers.collect(message.payment, *terms)
+        else:
+            await self._handlers.refund(message.payment, message.order.refund_id, *terms)
+        if self._injector.trace.steps:
+            await self._injector.reach(Step.BEFORE_ACK)
+
+
+def _outcome_of(task: asyncio.Task[None], trace: Trace) -> tuple[Outcome, str]:
+    """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
+    try:
+        task.result()
+    except Declined as error:
+        return Outcome.DECLINED, str(error)
+    except handler.NotCollected as error:
+        return Outcome.NOT_COLLECTED, str(error)
+    except LookupFailed as error:
+        return Outcome.LOOKUP_FAILED, str(error)
+    except holdfast.PayloadMismatch as error:
+        return Outcome.MISMATCH, str(error)
+    except _RETRYABLE as error:
+        return Outcome.RETRY, repr(error)
+    return Outcome.DONE if trace.steps else Outcome.ALREADY_DONE, ""
+
+
+async def work(link_socket: socket.socket, gate_socket: socket.socket) -> None:
+    """Process messages until the queue ends. Raises `link.LinkClosed` if the director ends first."""
+    reader, writer = await asyncio.open_connection(sock=link_socket, limit=link.LINE_BYTES_MAX)
+    with closing(writer):
+        settings = link.WorkerSettings(**(await link.receive(reader))["settings"])
+        path = Path(settings.books)
+        async with holdfast.connect(
+            settings.endpoints, ttl=settings.ttl_seconds, owner=settings.worker
+        ) as client:
+            books: Books = (
+                NaiveBooks(path)
+                if settings.without_fence
+                else FencedBooks(path, on_refused=client.report_late_write)
+            )
+            with closing(books):
+                worker = Worker(settings, client, books, link.GateClient(gate_socket).ask)
+                await link.send(writer, {"ready": True})
+                while "end" not in (task := await link.receive(reader)):
+                    report = await worker.process(task["delivery"], Message(**task["message"]))
+                    await link.send(writer, report)
+
+
+def main() -> int:
+    """Run `python -m holdfast_demo.worker LINK_FD GATE_FD`."""
+    holdfast.release_on_sigterm()
+    link_socket, gate_socket = (socket.socket(fileno=int(number)) for number in sys.argv[1:3])
+    try:
+        asyncio.run(work(link_socket, gate_socket))
+    except link.LinkClosed:
+        return 1  # the director has ended, so there is no more work
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
