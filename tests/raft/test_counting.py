@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 from gated_cluster import Gated, directory_id
+from snapshot_lives import Nodes
 from test_membership import Changing
 
 from holdfast_coordinator.raft.core.messages import Ack
@@ -16,9 +14,6 @@ from holdfast_coordinator.raft.membership.peers import (
     Introduction,
     Known,
 )
-
-sys.path.append(str(Path(__file__).parents[1] / "raft_snapshots"))
-from snapshot_lives import Nodes
 
 
 def test_the_members_say_which_disks_belong() -> None:

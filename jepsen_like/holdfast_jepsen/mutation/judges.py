@@ -37,8 +37,6 @@ TESTS: Final = (
     "table",
     "node",
     "raft",
-    "raft_journal",
-    "raft_snapshots",
     "client",
     "testing",
     "upgrade",

@@ -233,7 +233,7 @@ def _first_only(log: Any, index: int, commit_index: int) -> int:
 
 
 DEVIATIONS, ELECTIONS = "tests/raft/test_deviations.py", "tests/raft/test_elections.py"
-JOURNAL, SNAPSHOTS = "tests/raft_journal", "tests/raft_snapshots"
+JOURNAL, SNAPSHOTS = "tests/raft/storage", "tests/raft/snapshot"
 ACCEPTS = (messages, "check_command", lambda command, entry_bytes_max: None)
 
 BY_TEST = (

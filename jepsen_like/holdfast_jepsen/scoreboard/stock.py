@@ -6,7 +6,7 @@ from typing import Final
 
 _DEVIATIONS, _ELECTIONS = "tests/raft/test_deviations.py", "tests/raft/test_stock_elections.py"
 _APPLICATION = "tests/raft/test_stock_application.py"
-_JOURNAL, _SNAPSHOTS = "tests/raft_journal/test_stock.py", "tests/raft_snapshots/test_stock.py"
+_JOURNAL, _SNAPSHOTS = "tests/raft/storage/test_stock.py", "tests/raft/snapshot/test_stock.py"
 
 STOCK: Final = {
     "D1": f"{_SNAPSHOTS}::test_d1_stock_clears_its_journal_when_it_was_not_cut_to_the_dump",

@@ -1,6 +1,6 @@
 """Every state that a crash can leave behind while a snapshot is taken or installed, and what a start makes of it.
 
-After the method of ALICE, as in tests/raft_journal: stop before each step, keep any subset of what was not synced,
+After the method of ALICE, as in tests/raft/storage: stop before each step, keep any subset of what was not synced,
 with one write torn, and start again. The node must come back with everything that was acknowledged.
 """
 
