@@ -14,6 +14,7 @@ ARGS ?=
 # Processes that tests run in: one more than two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
 # itself, for a debugger and for `-s`.
 WORKERS ?= 3
+QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
 # The Python of `make bench-publish`.
@@ -23,7 +24,7 @@ OPTIMIZED ?= /usr/bin/python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test check format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
+.PHONY: help install setup demo test quick lowest check format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -38,16 +39,24 @@ demo: $(VENV)/.ready-to-run ## run payments through `once` under faults; compare
 test: $(VENV)/.ready-to-develop ## every test (ARGS="-k name" for some of them)
 	$(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
+quick: $(VENV)/.ready-to-develop ## lint, and run the core tests that need no server (under a minute)
+	$(BIN)/ruff check .
+	$(BIN)/pytest --numprocesses 2 --dist worksteal --quiet --exitfirst -m "not slow and not cluster" $(QUICK_TESTS) $(ARGS)
+
+lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
+	$(BIN)/python tools/lowest_versions.py
+
 # All of them run, whatever the first ones say: one run names everything that is wrong.
-check: $(VENV)/.ready-to-develop ## style, types, who may import whom, spelling, insecure code
+check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling and security
 	@failed=; \
 	for tool in "ruff check ." "ruff format --check ." "mypy" "lint-imports" "codespell" \
+	  "python tools/check_asserts.py tests jepsen_like" \
 	  "bandit --quiet --configfile pyproject.toml --recursive client coordinator deploy"; do \
 	  echo "-- $$tool"; $(BIN)/$$tool || failed="$$failed [$$tool]"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "make check: failed:$$failed" >&2; exit 1; fi
 
-format: $(VENV)/.ready-to-develop ## let ruff lay out the code and mend what it can
+format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
@@ -84,7 +93,7 @@ audit: $(VENV)/.ready-to-develop ## known vulnerabilities of the pinned dependen
 live: $(VENV)/.ready-to-develop ## real nodes, killed, paused and cut off for a minute (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
-day: $(VENV)/.ready-to-develop ## everything that happens to a cluster in years, in half a minute: HTTPS, rights, namespaces (root)
+day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
 
 clean: ## remove what the tools leave behind (.venv and data stay)
