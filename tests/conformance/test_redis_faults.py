@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -345,10 +346,17 @@ async def test_a_waiter_stays_in_the_queue_while_the_server_cannot_be_asked(
     waiting = asyncio.create_task(connect(ttl=60.0).acquire_lock("k", wait=30.0))
     while not (await client.read_lock("k")).queue_length:
         pass  # each round is a call to the server
-    assert await client.release_lock("k") or True
-    admin.replicaof("127.0.0.1", "1")
-    admin.client_kill_filter(_type="pubsub")  # so that it looks
-    admin.replicaof("NO", "ONE")
+    with socket.socket() as absent_primary:
+        absent_primary.bind(("127.0.0.1", 0))
+        admin.replicaof(*absent_primary.getsockname())
+        admin.client_kill_filter(_type="pubsub")  # makes the waiter poll
+        while not await asyncio.to_thread(
+            lambda: admin.info("errorstats").get("errorstat_READONLY")
+        ):
+            assert not waiting.done()
+        admin.replicaof("NO", "ONE")
+    assert (await client.read_lock("k")).queue_length == 1
+    assert await client.release_lock("k")
     assert await waiting
 
 
