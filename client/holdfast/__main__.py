@@ -1,8 +1,4 @@
-"""The entry points of the `holdfast` command, which is also `python -m holdfast`, and of `holdfast-jepsen`.
-
-Rule: in a base install both say what is missing. The commands themselves are in `holdfast.cli`, which needs click and rich, and
-in the harness, which is a distribution of its own.
-"""
+"""Entry points of the `holdfast` and `holdfast-jepsen` commands, which name any missing dependency."""
 
 from __future__ import annotations
 
@@ -15,11 +11,11 @@ from holdfast.extras import install_command
 
 
 def main() -> None:
-    """Run the command; exits with its code (see `holdfast --help`)."""
+    """Run the `holdfast` command and exit with its status."""
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
         sys.exit(
-            _fail(
+            _print_error(
                 f"holdfast: the command line needs {' and '.join(missing)}, which this installation does not have. "
                 f"Install it with: {install_command('cli')} (to run nodes as well: {install_command('server')})"
             )
@@ -28,15 +24,15 @@ def main() -> None:
         from holdfast.cli.app import command
 
         command(prog_name="holdfast")
-    except KeyboardInterrupt:  # while it was loading; what runs answers Ctrl-C itself
+    except KeyboardInterrupt:  # during imports; a running command handles Ctrl-C itself
         sys.exit(128 + signal.SIGINT)
 
 
 def jepsen() -> None:
-    """Run the test harness, where it is installed; exits with its code (see `holdfast-jepsen --help`)."""
+    """Run the test harness command and exit with its status."""
     if importlib.util.find_spec("holdfast_jepsen") is None:
         sys.exit(
-            _fail(
+            _print_error(
                 "holdfast-jepsen: the test harness is not installed. It is a distribution of its own; in a clone of Holdfast: "
                 "pip install '.[server,ledger]' ./jepsen_like"
             )
@@ -45,8 +41,8 @@ def jepsen() -> None:
     sys.exit(importlib.import_module("holdfast_jepsen.command").main())
 
 
-def _fail(sentence: str) -> int:
-    sys.stderr.write(sentence + "\n")
+def _print_error(message: str) -> int:
+    sys.stderr.write(message + "\n")
     return 2
 
 

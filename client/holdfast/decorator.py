@@ -1,11 +1,7 @@
-"""`@client.locked("customer:{customer_id}:collect")`: a function that runs under a lock whose key comes from its arguments.
+"""The `locked` decorator, and the key templates that it shares with `once`.
 
-Rules:
-* A template is checked when the function is decorated, so an unknown argument name is an error at import and not at the first call.
-* Values are rendered by `str()`. A call is refused if a value would give two things the same key (None, an empty text), would give
-  one thing a different key in each process (an object that prints its address), or cannot be in a key (a control character).
-* The whole body runs while the lock is held. A function whose body would run later is refused: a generator, or a coroutine
-  function under the blocking API.
+Templates are checked at decoration, so a misspelled argument fails at import. A value is refused if it would give different
+things one key (None, an empty string), or one thing a different key in each process (an object that prints its address).
 """
 
 from __future__ import annotations
@@ -42,30 +38,37 @@ running_grant: Final[contextvars.ContextVar[Grant]] = contextvars.ContextVar("ho
 
 
 def current_grant() -> Grant:
-    """Return the grant of the innermost running `once` or `locked` function. Raise `LookupError` outside of one."""
+    """Return the grant of the innermost running `once` or `locked` function.
+
+    Returns:
+        The grant, with its fencing token.
+
+    Raises:
+        LookupError: No such function is running.
+    """
     try:
         return running_grant.get()
     except LookupError:
         raise LookupError(
-            "current_grant() is for the body of a function that is `locked` or `once`"
+            "current_grant() must be called inside a function decorated with `locked` or `once`"
         ) from None
 
 
 def report_doubt(error: NotAcquired) -> None:
-    """For callers that only learn that they have no lock: nobody works on a key in doubt, and nobody will before it is resolved."""
+    """Log a warning if a refusal that the caller will not see concerns a key in doubt."""
     if isinstance(error, InDoubt):
-        log.warning("%s: nobody gets it until it is resolved", error)
+        log.warning("%s: the key stays blocked until it is resolved", error)
 
 
 def wait_of(on_held: OnHeld, wait: float | None) -> float | None:
-    """The `wait` of the lock. Raises `ValueError` for an unknown `on_held`."""
+    """Return the wait time in seconds that the `on_held` option implies, or None for no limit."""
     if on_held not in ("raise", "skip", "wait"):
-        raise ValueError(f"on_held is 'raise', 'skip' or 'wait', not {on_held!r}")
+        raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
     if on_held != "wait":
         return wait
     if wait not in (0.0, None):
         raise ValueError(
-            "on_held='wait' waits as long as it takes; for a bound use 'raise' or 'skip' with `wait`"
+            "on_held='wait' waits without a time limit; to set one, use 'raise' or 'skip' with `wait`"
         )
     return None
 
@@ -76,10 +79,10 @@ def locked_async(
     lock_for: Callable[[list[str]], AbstractAsyncContextManager[Grant]],
     on_held: OnHeld,
 ) -> Callable[P, Coroutine[Any, Any, R | None]]:
-    """`function` under the lock that `lock_for(keys)` makes, for the asynchronous API. Raises `TypeError` and `ValueError`."""
+    """Wrap a coroutine function so that each call runs under a lock."""
     if not inspect.iscoroutinefunction(function):
         raise TypeError(
-            f"{function_name(function)} is no `async def`: its body would not run inside the lock"
+            f"{function_name(function)} is not an `async def`; use a client from holdfast.connect_sync"
         )
     keys_for = Keys(function, templates)
 
@@ -108,7 +111,7 @@ def locked_blocking(
     lock_for: Callable[[list[str]], AbstractContextManager[Grant]],
     on_held: OnHeld,
 ) -> Callable[P, R | None]:
-    """The same for the blocking API."""
+    """Wrap a blocking function so that each call runs under a lock."""
     if runs_later(function):
         raise TypeError(
             f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
@@ -144,7 +147,7 @@ def runs_later(function: Callable[..., object]) -> bool:
 
 
 class Keys:
-    """The keys of one call of a function, from templates such as `"customer:{customer_id}:collect"`."""
+    """Templates such as `"customers/{customer}"` that build lock keys from the arguments of a function."""
 
     def __init__(self, function: Callable[..., object], templates: str | Sequence[str]) -> None:
         self._name = function_name(function)
@@ -156,10 +159,10 @@ class Keys:
             self._parse(each) for each in ([templates] if isinstance(templates, str) else templates)
         ]
         if not self._templates:
-            raise ValueError("no template of a key was given")
+            raise ValueError("no template was given; pass at least one key template")
 
     def __call__(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> list[str]:
-        """Raises `TypeError` for arguments that the function does not take, and `ValueError` for values that make no key."""
+        """Return the lock keys for one call, or raise `ValueError` if an argument cannot be part of a key."""
         return self.render(self.bind(args, kwargs))
 
     def bind(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -184,7 +187,7 @@ class Keys:
         return keys
 
     def _parse(self, template: str) -> list[tuple[str, str | None]]:
-        """Pieces of text, each with the path of the value that follows it."""
+        """Split a template into pairs of literal text and the placeholder that follows it."""
         pieces: list[tuple[str, str | None]] = []
         for text, path, spec, conversion in string.Formatter().parse(template):
             if path is None:
@@ -196,7 +199,7 @@ class Keys:
                 )
             if not _FIELD.fullmatch(path):
                 raise ValueError(
-                    f"{template!r}: {{{path}}} is no argument's name, nor one with attributes behind dots"
+                    f"{template!r}: {{{path}}} must be an argument's name, optionally followed by dotted attributes"
                 )
             self._check_name(template, path.partition(".")[0])
             pieces.append((text, path))

@@ -1,8 +1,7 @@
-"""`async with client.lock(...) as grant`: the body runs with the lock, or not at all.
+"""The async context manager that holds a lock while its block runs.
 
-Rule (guarantee G10): entering the block either returns a valid grant or raises. If the lock is lost while the body runs, the task
-is cancelled exactly once, and the block raises `LockLost`. Other cancellations pass through unchanged (the same bookkeeping as in
-`asyncio.timeout`). Of the client it uses only acquire and release.
+Invariant: entering the block returns a valid grant or raises. If the lock is lost while the body runs, the task is cancelled once
+and the block raises `LockLost`. Other cancellations pass through unchanged, as with `asyncio.timeout`.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ G = TypeVar("G", bound="Grant")
 
 
 class Acquirer(Protocol):
-    """What a lock needs of its client."""
+    """The client operations that a lock needs."""
 
     def _task(self) -> asyncio.Task[Any] | None:
-        """The present task."""
+        """Return the current asyncio task."""
 
     async def _acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
@@ -38,7 +37,10 @@ class Acquirer(Protocol):
 
 
 class Lock(Generic[G]):
-    """Made by `AsyncClient.lock`. May be entered again after it was left, but not twice at once."""
+    """A lock for `async with`, created by `AsyncClient.lock`.
+
+    The object can be reused after its block has ended, but not by two blocks at once.
+    """
 
     def __init__(self, client: Acquirer, keys: tuple[str, ...], options: LockOptions) -> None:
         self._client = client
@@ -51,14 +53,30 @@ class Lock(Generic[G]):
         self._has_cancelled = False
 
     async def acquire(self) -> G:
-        """Acquire without a block. Returns the grant, and raises `NotAcquired` if the lock is held. Any task may call `release`. If
-        the lock is lost, no task is cancelled: `on_lost` is called, `grant.remaining()` is 0.0, and `release` raises `LockLost`."""
+        """Acquire the lock without a block.
+
+        If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
+
+        Returns:
+            The grant.
+
+        Raises:
+            NotAcquired: The lock was not granted within `wait`.
+        """
         grant = await self.__aenter__()
         self._is_block = False
         return grant
 
     async def release(self, *, failed: bool = False) -> None:
-        """Release the lock, as a failed hold if `failed`. Raise `LockLost` if it was lost, and `RuntimeError` if it is not held."""
+        """Release the lock, from any task.
+
+        Args:
+            failed: Whether to record a failed hold, which keeps its checkpoint.
+
+        Raises:
+            LockLost: The lock was lost while it was held.
+            RuntimeError: The lock was not acquired.
+        """
         if failed and self._grant is not None:
             self._grant.mark_failed()
         self._is_block = True

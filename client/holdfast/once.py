@@ -42,10 +42,10 @@ DAY: Final = 86_400
 """One day in seconds, for `retain`."""
 
 RETAIN_SECONDS: Final = 30 * DAY
-"""The default is the maximum, because a duplicate that arrives later runs the body again."""
+"""Default retention of results. It is the maximum, because a duplicate that arrives later runs the body again."""
 
 WAIT_SECONDS: Final = 30.0
-"""Long enough for a provider call, or for the lease of a crashed worker to expire."""
+"""Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""
 
 
 class NotDone(enum.Enum):

@@ -54,10 +54,10 @@ class TestTemplates:
         ("template", "told"),
         [
             ("customer:{custmer_id}", "no argument 'custmer_id'"),
-            ("{}", "no argument's name"),
-            ("{0}", "no argument's name"),
-            ("{customer_id[0]}", "no argument's name"),
-            ("{customer_id.__class__}", "no argument's name"),
+            ("{}", "must be an argument's name"),
+            ("{0}", "must be an argument's name"),
+            ("{customer_id[0]}", "must be an argument's name"),
+            ("{customer_id.__class__}", "must be an argument's name"),
             ("{customer_id!r}", "rendered by str"),
             ("{customer_id:05d}", "rendered by str"),
             ("{more}", "a collection"),
@@ -181,7 +181,7 @@ class TestAsync:
         for wrong in ({"wait": -1}, {"ttl": 0}, {"max_hold": 0}, {"on_held": "ignore"}):
             with pytest.raises(ValueError, match=next(iter(wrong))):
                 hf.locked("k", **wrong)
-        with pytest.raises(ValueError, match="as long as it takes"):
+        with pytest.raises(ValueError, match="without a time limit"):
             hf.locked("k", on_held="wait", wait=3.0)
         with pytest.raises(TypeError):
             hf.locked("k", tll=3.0)

@@ -1,6 +1,6 @@
-"""`with client.lock(...) as grant`: the body runs with the lock, or not at all.
+"""The blocking context manager that holds a lock while its block runs.
 
-Rule: a thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.remaining()` is 0.0, `grant.guard` and
+A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.remaining()` is 0.0, `grant.guard` and
 `grant.progress` raise, and leaving the block raises `LockLost`.
 """
 
@@ -24,7 +24,7 @@ G = TypeVar("G", bound=Grant)
 
 
 class Acquirer(Protocol):
-    """What a lock needs of its client."""
+    """The client operations that a blocking lock needs."""
 
     def _running(self) -> LoopThread: ...
 
@@ -32,7 +32,10 @@ class Acquirer(Protocol):
 
 
 class BlockingLock(Generic[G]):
-    """Made by `Client.lock`. May be entered again after it was left, but not twice at once."""
+    """A lock for `with`, created by `Client.lock`.
+
+    The object can be reused after its block has ended, but not by two blocks at once.
+    """
 
     def __init__(self, client: Acquirer, keys: tuple[str, ...], options: LockOptions) -> None:
         self._client = client
@@ -42,11 +45,28 @@ class BlockingLock(Generic[G]):
         self._entered: tuple[LoopThread, Grant] | None = None
 
     def acquire(self) -> G:
-        """Acquire without a block. Returns the grant. Raises `NotAcquired` if the lock is held. Any thread may call `release`."""
+        """Acquire the lock without a block.
+
+        If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
+
+        Returns:
+            The grant.
+
+        Raises:
+            NotAcquired: The lock was not granted within `wait`.
+        """
         return self.__enter__()
 
     def release(self, *, failed: bool = False) -> None:
-        """Release the lock, as a failed hold if `failed`. Raise `LockLost` if it was lost, and `RuntimeError` if it is not held."""
+        """Release the lock, from any thread.
+
+        Args:
+            failed: Whether to record a failed hold, which keeps its checkpoint.
+
+        Raises:
+            LockLost: The lock was lost while it was held.
+            RuntimeError: The lock was not acquired.
+        """
         if failed and self._entered is not None:
             self._entered[1].mark_failed()
         self.__exit__(None, None, None)
