@@ -71,6 +71,6 @@ def test_a_snapshot_is_on_its_way_until_the_peer_has_all_of_it() -> None:
     replication.offer_snapshot(peer)
     term, stamp = life.kernel.term, life.kernel._replica.stamp
     replication.on_ack(peer, Ack(term, last, True, False, stamp))
-    assert peer in replication.snapshots_to
+    assert peer in replication._snapshots.to
     replication.on_ack(peer, Ack(term, last + 1, True, False, stamp))
-    assert peer not in replication.snapshots_to
+    assert peer not in replication._snapshots.to

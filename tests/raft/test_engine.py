@@ -24,6 +24,7 @@ from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_coordinator.raft.errors import AdminRefused, JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 from holdfast_coordinator.raft.transport.peer_network import Network
@@ -256,15 +257,15 @@ async def test_an_error_of_the_disk_stops_the_engine(three: Nodes) -> None:
     def fails() -> None:
         raise OSError(28, "No space left on device")
 
-    assert engine._journal is not None
-    engine._journal._write = fails  # type: ignore[method-assign]
+    assert engine._resources.journal is not None
+    engine._resources.journal._write = fails  # type: ignore[method-assign]
     nodes.hosts[leader].queue.append(b"x")
     engine.wake()
     async with asyncio.timeout(50):
         with pytest.raises(EngineFailure, match="No space left"):
             await engine.failed
     assert nodes.hosts[leader].payloads == []
-    engine._journal._failure = "as the journal notes it"
+    engine._resources.journal._failure = "as the journal notes it"
     await nodes.stop(leader)
     del nodes.hosts[leader]
     assert await nodes.leader() != leader
@@ -279,14 +280,14 @@ async def test_an_error_of_the_disk_while_an_operator_asks_stops_the_engine(thre
     def fails() -> None:
         raise JournalError("No space left on device")
 
-    assert engine._journal is not None
-    engine._journal._write = fails  # type: ignore[method-assign]
+    assert engine._resources.journal is not None
+    engine._resources.journal._write = fails  # type: ignore[method-assign]
     with pytest.raises(AdminRefused, match="No space left") as refused:
         await engine.add_member(Member("n9", ("127.0.0.1", 9)))
     assert refused.value.code == "unknown"
     assert engine.failed.done()
     assert not engine.is_leader
-    engine._journal._failure = "as the journal notes it"
+    engine._resources.journal._failure = "as the journal notes it"
     await nodes.stop(leader)
     del nodes.hosts[leader]
     assert await nodes.leader() != leader
@@ -343,10 +344,10 @@ async def test_d25_after_a_stall_sockets_are_read_before_an_election(three: Node
     engine = next(engine for name, engine in three.engines.items() if name != leader)
     host = three.hosts[engine.node]
     await host.until(lambda: engine.leader == leader)
-    assert engine._kernel is not None
+    assert engine._resources.kernel is not None
     elections, stalls = engine.stats.kernel.elections, engine.stats.stalls
-    kernel = engine._kernel
-    engine._clock = kernel._clock = kernel._replica.clock = lambda: boot_clock() + 30
+    kernel = engine._resources.kernel
+    engine._scheduler._clock = kernel._clock = kernel._replica.clock = lambda: boot_clock() + 30
     engine.wake()
     async with asyncio.timeout(50):
         while engine.stats.stalls == stalls:  # noqa: ASYNC110 - one round of the loop at a time
@@ -356,25 +357,26 @@ async def test_d25_after_a_stall_sockets_are_read_before_an_election(three: Node
     assert engine.stats.kernel.elections == elections
 
 
-def driven(node: Node, tmp_path: Path) -> Engine:
-    """An engine around this node, whose rounds the test makes."""
+def driven(node: Node, tmp_path: Path) -> RoundScheduler:
+    """A scheduler around this node, whose rounds the test makes."""
     times = round(SHORTEST * 1000), round(LONGEST * 1000)
     config = Nodes(tmp_path, 1).config("n1", election_ms=times)
-    engine = Engine(config, node.host, clock=node.clock)
-    engine._working, engine._network, engine._loop = node.kernel, Mock(), Mock()
-    engine._is_driven, engine._late_at = True, math.inf
-    engine._journal_timer_at = node.clock.now + 10 * LONGEST
-    return engine
+    resources = Mock(config=config, healthy_kernel=node.kernel)
+    scheduler = RoundScheduler(resources, node.clock, lambda error: pytest.fail(repr(error)))
+    scheduler.start(Mock(), Mock(stalls=0))
+    scheduler._late_at = math.inf
+    scheduler._journal_timer_at = node.clock.now + 10 * LONGEST
+    return scheduler
 
 
 def test_d25_also_between_a_heartbeat_and_its_round(tmp_path: Path) -> None:
     """Time 0: a heartbeat puts the election off, for less long than the last one. Time 1: the loop stands still for longer."""
     node = follower()
-    engine = driven(node, tmp_path)
+    scheduler = driven(node, tmp_path)
     for node.dice.falls, stall in (1.0, 0.0), (0.0, (SHORTEST + LONGEST) / 2):
         assert node.kernel.receive("n2", Append(1, 1, 2, 1, 2, ()))
         node.clock.now += stall
-        engine._round()
+        scheduler._run_round()
     assert node.kernel.is_election_due
     assert node.kernel.leader == "n2"
 
@@ -382,16 +384,16 @@ def test_d25_also_between_a_heartbeat_and_its_round(tmp_path: Path) -> None:
 def test_a_round_is_made_at_the_earliest_deadline(tmp_path: Path) -> None:
     """Time 0: a node alone has none. Time 1: it connects, and would stand for election after the longest time."""
     node = Node("n2", "n3")
-    engine = driven(node, tmp_path)
+    scheduler = driven(node, tmp_path)
     node.kernel.peer_disconnected("n2")
     node.kernel.peer_disconnected("n3")
-    engine._round()
-    assert engine._due_at > node.clock.now + 9 * LONGEST
+    scheduler._run_round()
+    assert scheduler._due_at > node.clock.now + 9 * LONGEST
     node.dice.falls = 1.0
     node.kernel.postpone_election()
     node.kernel.peer_connected("n2")
-    engine._round()
-    assert engine._due_at == pytest.approx(node.clock.now + LONGEST, abs=JUST * 2)
+    scheduler._run_round()
+    assert scheduler._due_at == pytest.approx(node.clock.now + LONGEST, abs=JUST * 2)
 
 
 class TestSeams:

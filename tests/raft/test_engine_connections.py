@@ -34,8 +34,8 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
         while engine.match_index[slow] < engine.last_index:  # noqa: ASYNC110 - sockets decide
             await asyncio.sleep(0)
     before = three.engines[slow].last_index
-    assert engine._network is not None
-    engine._network.receiver.on_full(slow)
+    assert engine._resources.network is not None
+    engine._resources.network.receiver.on_full(slow)
     for number in range(5):
         three.hosts[leader].queue.append(b"%d" % number)
         engine.wake()
@@ -43,7 +43,7 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
             lambda count=number + 1: len(three.hosts[quick].applied) == count
         )  # type: ignore[misc]
     assert three.engines[slow].last_index == before
-    engine._network.receiver.on_room(slow)
+    engine._resources.network.receiver.on_room(slow)
     await three.hosts[slow].until(lambda: len(three.hosts[slow].applied) == 5)
 
 

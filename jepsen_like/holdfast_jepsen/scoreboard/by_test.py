@@ -29,9 +29,8 @@ from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack
 from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.replication import Replication
-from holdfast_coordinator.raft.engine import Engine
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.ordinary import Ordinary
+from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter, file_name
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -116,7 +115,7 @@ def is_found(mutant: ByTest, *, passes_without: bool | None = None) -> bool:
 PLUGIN = "holdfast_jepsen.scoreboard.under_mutant"
 
 _on_ack, _on_vote_request = Replication.on_ack, Election.on_vote_request
-_takes_ack, _add = Ordinary.takes_ack, Journal.add
+_add = Journal.add
 _apply_committed = Applier.apply_committed
 
 
@@ -127,10 +126,10 @@ def _any_term(self: Replication, peer: str, ack: Ack) -> None:
     _on_ack(self, peer, Ack(term, ack.next_index, ack.success, ack.reset, stamp))
 
 
-def _fresh(self: Ordinary, peer: str, ack: Ack) -> bool:
+def _fresh(self: Replication, peer: str, ack: Ack) -> None:
     """Whatever arrives is news of now."""
     stamp = self._replica.new_stamp()
-    return _takes_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
+    _on_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
 
 
 def _no_exemption(self: Election, peer: str, request: VoteRequest) -> None:
@@ -176,7 +175,7 @@ def _never_beyond_its_own_end(ack: Ack, match_index: int, last: int) -> int:
     return max(ack.next_index, match_index + 1, 2)
 
 
-def _decides_at_once(self: Engine, kernel: Any) -> bool:
+def _decides_at_once(self: RoundScheduler, kernel: Any) -> bool:
     del self, kernel
     return False
 
@@ -274,7 +273,7 @@ BY_TEST = (
            (Election, "pre_vote_if_due", lambda self: None),
            ((Election, "has_leader_lease", lambda self, candidate: False),)),
     ByTest("old-news", "D20", "any answer is taken for news of now",
-           "tests/raft/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Ordinary, "takes_ack", _fresh)),
+           "tests/raft/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
     ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
            "tests/node/test_node.py::test_a_lost_message_is_sent_again_and_acts_once",
            (Forwarding, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # nobody has an answer yet
@@ -288,7 +287,8 @@ BY_TEST = (
            (Journal, "_check", lambda self: None)),
     ByTest("decides-first", "D25", "after a stall the deadline is looked at before the sockets",
            "tests/raft/test_engine.py::test_d25_after_a_stall_sockets_are_read_before_an_election",
-           (Engine, "_reads_first", _decides_at_once), errors=("TimeoutError",)),  # what it waits for does not come
+           (RoundScheduler, "_must_read_sockets_first", _decides_at_once),
+           errors=("TimeoutError",)),  # what it waits for does not come
     ByTest("library-queue", "D26", "the library's queue takes commands",
            "tests/raft/test_engine_page.py::test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue",
            (library.Raft, "_applyCommand", _takes_into_its_queue)),

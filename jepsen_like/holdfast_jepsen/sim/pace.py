@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING, Any
 from holdfast.sessions import lease
 from holdfast.table import machine
 from holdfast_coordinator.node import batcher, forwarding, node, orphans, submissions
-from holdfast_coordinator.raft import engine
+from holdfast_coordinator.raft import admin, scheduler
 from holdfast_coordinator.raft.core import leadership_transfer, replication
-from holdfast_coordinator.raft.membership import member_changes, operator_calls
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
 
@@ -44,9 +43,8 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (replication, ("COMMIT_TOLD_WITHIN_SECONDS",)),
     (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "SILENCE_SECONDS")),
     (transport, ("DIAL_SECONDS", "REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS")),
-    (engine, ("JOURNAL_TIMER_SECONDS", "BACKUP_SECONDS")),
-    (operator_calls, ("STEP_DOWN_SECONDS", "ADMIT_SECONDS")),
-    (member_changes, ("CHANGE_SECONDS",)),
+    (scheduler, ("JOURNAL_TIMER_SECONDS",)),
+    (admin, ("STEP_DOWN_TIMEOUT_SECONDS", "COMMIT_TIMEOUT_SECONDS", "BACKUP_SYNC_TIMEOUT_SECONDS")),
 )
 NOT_STRETCHED: tuple[tuple[ModuleType, tuple[str, ...]], ...] = ((lease, ("MARGIN_SECONDS",)),)
 """Of the client library."""

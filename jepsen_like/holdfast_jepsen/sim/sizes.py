@@ -45,7 +45,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((batcher,), "ENTRY_BYTES_MAX", (0, 700, SHIPPED)),
     ((forwarding,), "OPERATIONS_PER_MESSAGE_MAX", (1, 3, SHIPPED)),
     ((orphans,), "WITHDRAWALS_PER_ROUND_MAX", (1, SHIPPED)),
-    ((library, replication), "ENTRIES_PER_APPEND_MAX", (1, 2, SHIPPED)),
+    ((library,), "ENTRIES_PER_APPEND_MAX", (1, 2, SHIPPED)),
     ((replication,), "REPLICATION_BYTES_PER_TICK", (0, 100, 1000, SHIPPED)),
     ((apply,), "APPLY_PER_TICK_MAX", (1, 4, SHIPPED)),
     ((swept_heap, deadlines, history), "LEFT_OVERS_SLACK", (0, 3, SHIPPED)),

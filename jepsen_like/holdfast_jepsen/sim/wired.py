@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft import engine as product
+from holdfast_coordinator.raft import Engine, resources
 from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 SECRET: Final = b"of the simulated cluster"
 
 
-class WiredEngine(product.Engine):
+class WiredEngine(Engine):
     """See the module. To the rest of the simulator it is a `SimEngine`."""
 
     process_class: ClassVar[type[Actor]] = Process
@@ -81,6 +81,9 @@ class WiredEngine(product.Engine):
         )
         self.server = server
         self.failure: EngineFailure | None = None
+        owner, scheduler = cast("Any", self._resources), cast("Any", self._scheduler)
+        self._close_resources, owner.close = owner.close, self._close
+        self._run_round, scheduler._run_round = scheduler._run_round, self._round
 
     def _nonce(self, size: int) -> bytes:
         return b"".join(self._draws.bits().to_bytes(8, "little") for _ in range(size // 8 + 1))[
@@ -91,19 +94,19 @@ class WiredEngine(product.Engine):
 
     @property
     def kernel(self) -> Any:
-        return self._kernel
+        return self._resources.kernel
 
     @property
     def journal(self) -> Any:
-        return self._journal
+        return self._resources.journal
 
     @property
     def store(self) -> Any:
-        return self._snapshots
+        return self._resources.snapshots
 
     @property
     def book(self) -> Any:
-        return self._book
+        return self._resources.book
 
     # Its life.
 
@@ -113,7 +116,7 @@ class WiredEngine(product.Engine):
         process.streams = cast("StreamNetwork", self.server.network)
         with self._parts_from_outside():
             await super().start()
-        network = cast("Any", self._network)
+        network = cast("Any", self._resources.network)
         network.receiver = _Ears(network.receiver, self.server)
         self._send_messages = network.send_messages
         network.send_messages = self._leaves
@@ -133,7 +136,7 @@ class WiredEngine(product.Engine):
             clock=lambda: 0.0,
         )
         with mock.patch.multiple(
-            product,
+            resources,
             DataDirectory=Directories,
             Journal=journal,
             Compactor=InlineCompactor,
@@ -144,7 +147,7 @@ class WiredEngine(product.Engine):
     async def _close(self) -> None:
         """A process that has died closes nothing."""
         if self.server.actor is not None and not self.server.actor.has_crashed:
-            await super()._close()
+            await self._close_resources()
 
     def _fail(self, error: Exception) -> None:
         super()._fail(error)
@@ -155,7 +158,7 @@ class WiredEngine(product.Engine):
     fail = _fail
 
     def _round(self) -> None:
-        super()._round()
+        self._run_round()
         if self.failure is None:
             self.server.watch.after_event(cast("Any", self.server))
 
@@ -176,7 +179,7 @@ class WiredEngine(product.Engine):
 
     def half_to(self, peer: str) -> Half | None:
         """This end of the stream that connects it with a peer."""
-        network = cast("Any", self._network)
+        network = cast("Any", self._resources.network)
         connection = None if network is None else network._live.get(peer)
         return None if connection is None else connection._transport
 

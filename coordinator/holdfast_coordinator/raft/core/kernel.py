@@ -15,7 +15,6 @@ The work is done by its parts, each with its own state; they share a `Replica`:
     follower             the follower's side: appends taken, acknowledgements sent
     install_snapshot     a leader's snapshot in the place of the own log
     apply                committed entries, given to the host
-    ordinary             what happens most of all this, without pysyncobj
     admission            replaced data directories
     membership           who belongs and who votes, and changes of that
 
@@ -28,8 +27,7 @@ only in a later `tick`, after that sync (D5).
 
 from __future__ import annotations
 
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -64,7 +62,6 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.admission import Admission
 from holdfast_coordinator.raft.membership.configuration import unwrap
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.ordinary import Ordinary
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, restoring
 from holdfast_coordinator.raft.storage import recovery
 
@@ -83,12 +80,6 @@ __all__ = ["Kernel", "KernelConfig", "KernelStats"]
 class Kernel:
     """See the module's docstring. `clock` gives seconds and must run on in suspend (D30)."""
 
-    # Read in each round, so without a call of Python.
-    contacts: Mapping[str, Member] = cast("Any", property(attrgetter("_membership.contacts")))
-    """With whom this node may be connected, and where they are. The same object until that changes."""
-    commit_index: int = cast("Any", property(attrgetter("_raft.commit_index")))
-    """Index up to which entries are committed, as far as is known."""
-
     def __init__(
         self,
         config: KernelConfig,
@@ -103,7 +94,7 @@ class Kernel:
         self._clock = clock
         self._journal = journal
         self._snapshots = snapshots
-        self.is_tick_due = True
+        self._is_tick_due = True
         """Something has happened since the last tick that `release` alone does not deal with."""
         self._announced: tuple[str | None, int] | None = None
         """Leader and term, as the host was told."""
@@ -118,14 +109,6 @@ class Kernel:
         self._follower = Follower(replica, self._election, self._admission, self._membership)
         self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
         self._applier = Applier(replica, self._admission, self._membership, self._replication)
-        self._ordinary = Ordinary(
-            replica,
-            admission=self._admission,
-            election=self._election,
-            follower=self._follower,
-            replication=self._replication,
-            apply_committed=self._applier.apply_committed,
-        )
         self._library_ticks_at = 0.0
         """pysyncobj has a tick of its own then, at the latest."""
         self.stats = replica.stats
@@ -190,6 +173,16 @@ class Kernel:
     def term(self) -> int:
         """The present term."""
         return self._raft.term
+
+    @property
+    def contacts(self) -> Mapping[str, Member]:
+        """The peers that this node may connect to; replaced by a new object on every change."""
+        return self._membership.contacts
+
+    @property
+    def commit_index(self) -> int:
+        """The index of the last log entry known to be committed."""
+        return self._raft.commit_index
 
     @property
     def applied_index(self) -> int:
@@ -298,25 +291,22 @@ class Kernel:
         """The connection has room again."""
         library.set_clock(self._clock)
         if self._replication.unblock(peer):
-            self.is_tick_due = True
+            self._is_tick_due = True
 
     def receive(self, peer: str, message: Message) -> bool:
         """A checked message of an authenticated peer. False if no tick is needed because of it."""
-        if isinstance(message, Ack):
-            known = self._raft.commit_index
-            if self._ordinary.takes_ack(peer, message):
-                return message.next_index - 1 > known  # a follower that was not the first
-        elif isinstance(message, Append) and self._ordinary.takes_append(peer, message):
-            return True
-        was_tick_due = self.is_tick_due
+        was_tick_due = self._is_tick_due
         self._enter()
         match message:
             case Append():
                 self._follower.on_append(peer, message)
                 if message.entries and not self._raft.is_leader:
-                    self.is_tick_due = was_tick_due
+                    self._is_tick_due = was_tick_due
             case Ack():
+                is_current = message.success and message.term == self._raft.term
                 self._replication.on_ack(peer, message)
+                if is_current and message.next_index - 1 <= self._raft.commit_index:
+                    return False  # a quorum has already acknowledged these entries
             case VoteRequest():
                 self._election.on_vote_request(peer, message)
             case Vote():
@@ -356,17 +346,9 @@ class Kernel:
         last tick, a leader does it in few calls (`ordinary`), and a follower has nothing of all that to do: `release` makes its
         entries durable, answers, and applies what is committed."""
         now, raft = self._clock(), self._raft
-        is_ordinary = now < self._library_ticks_at and not self._transfer.is_under_way
-        if is_ordinary and not self.is_tick_due:
-            if raft.state == library.LEADER:
-                if self._ordinary.leads_on(now):
-                    return
-            elif now <= raft.election_deadline:
-                if self._replica.outbox:
-                    return
-                if raft.commit_index > raft.last_applied:
-                    self._applier.apply_committed()
-                    return
+        has_only_acks_to_send = self._replica.outbox and not (self._is_tick_due or raft.is_leader)
+        if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
+            return
         self._library_ticks_at = now + self.config.heartbeat_s
         self._enter()
         self._announce_leader()
@@ -378,33 +360,19 @@ class Kernel:
         self._transfer.advance()
         self._admission.caught_up()
         self._membership.advance()
-        self.is_tick_due = self._installer.installation is not None
+        self._is_tick_due = self._installer.installation is not None
 
     def release(self, deliver: Callable[[str, Sequence[Message]], None]) -> None:
         """The durability barrier: entries leave at once, everything that promises something only
         after the journal is on disk. Raises `EngineFailure` if that fails; then nothing leaves."""
-        replication = self._replication
-        if replication.appends or replication.paused or replication.behind:
-            appends = replication.take_appends()
-            if appends and appends[0][1] is appends[-1][1]:  # one for all: nobody gets two
-                for peer, append in appends:
-                    deliver(peer, (append,))
-            else:
-                _deliver(appends, deliver)
-            if replication.paused or replication.behind:
-                replication.resume_paused()
+        _deliver(self._replication.take_appends(), deliver)
+        self._replication.resume_paused()
         self._journal.sync()
         replica = self._replica
         if not replica.outbox:
             return
         waiting, replica.outbox = replica.outbox, []
-        may_leave = self._follower.may_leave
-        if len(waiting) == 1:
-            ((peer, message),) = waiting
-            if may_leave(peer, message):
-                deliver(peer, [message])
-        else:
-            _deliver([item for item in waiting if may_leave(*item)], deliver)
+        _deliver([item for item in waiting if self._follower.may_leave(*item)], deliver)
         if self._raft.commit_index > self._raft.last_applied:
             self._applier.apply_committed()
 
@@ -502,7 +470,7 @@ class Kernel:
 
     def _enter(self) -> None:
         library.set_clock(self._clock)
-        self.is_tick_due = True
+        self._is_tick_due = True
 
     def _announce_leader(self) -> None:
         """Tell the host of a new leader or term. Asked many times a round, so that it is never told late."""

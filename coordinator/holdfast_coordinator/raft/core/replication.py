@@ -16,9 +16,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter as shield
-from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.core.messages import (
-    ENTRIES_PER_APPEND_MAX,
     ENTRY_OWN,
     Ack,
     Append,
@@ -60,8 +58,6 @@ class Replication:
         self._snapshots = (
             None if snapshots is None else SnapshotSender(snapshots, replica.config.heartbeat_s)
         )
-        self.snapshots_to = {} if self._snapshots is None else self._snapshots.to
-        """The peers that are being sent one."""
         self.appends: list[tuple[str, Append]] = []
         self._append_bytes: Counter[str] = Counter()
         self.paused: set[str] = set()
@@ -242,13 +238,11 @@ class Replication:
     def propose(self) -> None:
         """A leader takes what the host has, stamped now, and appends it in the same step (D35); and sends it."""
         replica, raft = self._replica, self._replica.raft
-        config, log, term = replica.config, replica.journal, raft.term
-        _, last, last_term = log[-1]
-        entries: list[tuple[int, bytes]] = []
-        size = 0
-        room = config.max_uncommitted_entries - (last - raft.commit_index)
-        while len(entries) < room and not self._transfer.is_under_way:
-            payload = replica.host.next_batch(term)
+        config = replica.config
+        last = last_before = shield.last_index(replica.journal)
+        limit = raft.commit_index + config.max_uncommitted_entries
+        while last < limit and not self._transfer.is_under_way:
+            payload = replica.host.next_batch(raft.term)
             if payload is None:
                 break
             if len(payload) > config.max_entry_bytes:
@@ -256,45 +250,18 @@ class Replication:
                     f"an entry of {len(payload)} bytes was proposed; the limit is "
                     f"{config.max_entry_bytes}"
                 )
-            command = ENTRY_OWN + payload
-            entries.append((term, command))
-            log.add(command, last + len(entries), term)
-            size += len(payload)
-        if entries or self.tells_commit:
+            last = raft.append_command(ENTRY_OWN + payload)
+        if last > last_before or self.tells_commit:
             self.tells_commit_by = float("inf")
-            if size > config.max_entry_bytes or not self._send_to_all(last, last_term, entries):
-                library.set_clock(replica.clock)
-                raft.send_appends()
+            raft.send_appends()
         elif self._awaited_at:
-            self._tell_commit(last, last_term)
+            self._tell_commit()
         self._awaited_at = ()
 
-    def _send_to_all(self, last: int, last_term: int, entries: list[tuple[int, bytes]]) -> bool:
-        """Ordinarily every peer was sent everything up to entry `last`, and gets one and the same append of what came after it.
-        False: one of them needs something else, and pysyncobj has to see to it."""
-        replica, raft = self._replica, self._replica.raft
-        if len(entries) > ENTRIES_PER_APPEND_MAX or replica.configuration.index > raft.commit_index:
-            return False
-        following = last + 1
-        next_index, connected = raft.next_index, raft.connected
-        peers = []
-        for peer in raft.voters | raft.learners:
-            if peer in connected:
-                if next_index[peer] != following:
-                    return False
-                peers.append(peer)
-        stamp = replica.new_stamp()
-        append = Append(raft.term, raft.commit_index, last, last_term, stamp, tuple(entries))
-        following += len(entries)
-        for peer in peers:
-            next_index[peer] = following
-            self.appends.append((peer.id, append))
-        raft.heartbeat_at = replica.clock() + replica.config.heartbeat_s
-        return True
-
-    def _tell_commit(self, last: int, last_term: int) -> None:
+    def _tell_commit(self) -> None:
         """To those who wait for it, if they were sent all of the log."""
         replica, raft = self._replica, self._replica.raft
+        _, last, last_term = replica.journal[-1]
         append = Append(raft.term, raft.commit_index, last, last_term, replica.new_stamp(), ())
         for name in sorted(self._awaited_at):
             peer = replica.peers.get(name)

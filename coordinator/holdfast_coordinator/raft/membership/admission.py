@@ -23,7 +23,7 @@ class Admission:
 
     def __init__(self, replica: Replica, book: PeerBook | None) -> None:
         self._replica = replica
-        self._book = self.book = book
+        self._book = book
         self.to_disconnect: set[str] = set()
         """Peers whose data directory was replaced: the driver closes their connections."""
 

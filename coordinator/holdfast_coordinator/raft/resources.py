@@ -1,0 +1,227 @@
+"""Opening and closing of one node's data directory, journal, snapshots, kernel and peer network."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+from typing import TYPE_CHECKING
+
+from holdfast_coordinator.config.certificates import (
+    CertificateError,
+    Certificates,
+)
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import ENTRY_OWN
+from holdfast_coordinator.raft.engine_config import EngineConfig
+from holdfast_coordinator.raft.engine_stats import EngineStats
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership.directory_gate import DirectoryGate
+from holdfast_coordinator.raft.membership.peers import (
+    NEW_DIRECTORY,
+    NEWCOMER,
+    PeerBook,
+    advice,
+)
+from holdfast_coordinator.raft.snapshot.compaction import Compactor
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotStore,
+)
+from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.transport.peer_connection import (
+    TransportConfig,
+)
+from holdfast_coordinator.raft.transport.peer_network import Network
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_coordinator.raft.dispatcher import PeerEventDispatcher
+    from holdfast_coordinator.raft.ports import Host
+
+
+log = logging.getLogger("holdfast_coordinator.raft.engine")
+
+
+class EngineResources:
+    """Owner of an engine's files, sockets and Raft kernel.
+
+    Each attribute is None until its resource is opened. The kernel, the snapshot store and the peer registry stay readable after
+    `close`. `fail` is the callback that stops the engine.
+    """
+
+    def __init__(
+        self,
+        config: EngineConfig,
+        clock: Callable[[], float],
+        rng: random.Random,
+        fail: Callable[[Exception], None],
+    ) -> None:
+        self.config = config
+        self._clock = clock
+        self._rng = rng
+        self._fail = fail
+        self.directory: DataDirectory | None = None
+        self.book: PeerBook | None = None
+        self.journal: Journal | None = None
+        self.snapshots: SnapshotStore | None = None
+        self.kernel: Kernel | None = None
+        self.network: Network | None = None
+        self.compactor: Compactor | None = None
+        self.healthy_kernel: Kernel | None = None
+        """The kernel, or None once the engine has failed and must process no more messages."""
+
+    @property
+    def snapshot_index(self) -> int:
+        """The last log index that the newest local snapshot covers, or 0 if there is no snapshot."""
+        newest = None if self.snapshots is None else self.snapshots.newest
+        return 0 if newest is None else newest.index
+
+    async def open(
+        self, host: Host, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
+    ) -> EngineStats:
+        """Recover the node from its data directory, listen for peers, and return the engine's counters.
+
+        Raises:
+            EngineFailure: A resource cannot be opened. Those opened so far are closed again.
+        """
+        config = self.config
+        self.directory = directory = DataDirectory.open(
+            config.data_dir, cluster=config.cluster, node=config.node
+        )
+        try:
+            check_limits(directory.files, config.limits_digest)
+            self.book = self._open_peer_registry(directory)
+            self.journal = Journal(directory)
+            self._check_entries_readable(self.journal)
+            self.snapshots = SnapshotStore(
+                directory.files, cluster=config.cluster, life=directory.boot
+            )
+            self.kernel = self.healthy_kernel = self._create_kernel(host)
+            self.network = self._create_network(self.book, receiver, new_nonce)
+            stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
+            await self._start_listening(self.network)
+        except BaseException:
+            await self.close()
+            raise
+        if config.compaction is not None:
+            self.compactor = Compactor(
+                config.compaction,
+                directory=directory,
+                store=self.snapshots,
+                kernel=self.kernel,
+                journal=self.journal,
+                clock=self._clock,
+                fail=self._fail,
+            )
+            stats.snapshots = self.compactor.stats
+        return stats
+
+    async def stop_compactor(self) -> None:
+        """Stop taking snapshots, including one that is in progress."""
+        compactor, self.compactor = self.compactor, None
+        if compactor is not None:
+            await compactor.stop()
+
+    async def close(self) -> None:
+        """Close the network, the kernel, the journal and the data directory, in that order."""
+        network, self.network = self.network, None
+        if network is not None:
+            await network.stop()
+        if self.kernel is not None:
+            self.kernel.close()
+        journal, self.journal = self.journal, None
+        if journal is not None:
+            # A failed journal raises again on close; `Engine.failed` already reports that error.
+            with contextlib.suppress(EngineFailure):
+                journal._destroy()
+        directory, self.directory = self.directory, None
+        if directory is not None:
+            directory.close()
+
+    def _open_peer_registry(self, directory: DataDirectory) -> PeerBook:
+        config = self.config
+        book = PeerBook.open(
+            directory.files,
+            node=config.node,
+            directory=directory.id,
+            members=tuple(config.members),
+            limits=config.limits_digest,
+            bootstrap=config.bootstrap,
+        )
+        if book.introduce().state == NEWCOMER:
+            log.warning(
+                "data directory %s is new: %s",
+                config.data_dir,
+                advice(config.node, NEW_DIRECTORY),
+            )
+        return book
+
+    def _check_entries_readable(self, journal: Journal) -> None:
+        """Refuse to start if the journal holds an entry that this version cannot apply."""
+        why_not_readable = self.config.why_not_readable
+        if why_not_readable is None:
+            return
+        for command, index, _ in journal[:]:
+            why_not = why_not_readable(command[1:]) if command[:1] == ENTRY_OWN else None
+            if why_not is not None:
+                raise EngineFailure(f"log entry {index} in {self.config.data_dir} {why_not}")
+
+    def _create_kernel(self, host: Host) -> Kernel:
+        config = self.config
+        return Kernel(
+            KernelConfig(
+                node=config.node,
+                peers=tuple(sorted(set(config.members) - {config.node})),
+                heartbeat_s=config.heartbeat_ms / 1000,
+                election_s=(config.election_ms[0] / 1000, config.election_ms[1] / 1000),
+                max_entry_bytes=config.max_entry_bytes,
+                max_uncommitted_entries=config.max_uncommitted_entries,
+                places=config.places,
+                epoch=config.epoch,
+            ),
+            self.journal,
+            host,
+            clock=self._clock,
+            rng=self._rng,
+            snapshots=self.snapshots,
+            book=self.book,
+        )
+
+    def _create_network(
+        self, book: PeerBook, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
+    ) -> Network:
+        config = self.config
+        try:
+            files = config.certificates
+            certificates = None if files is None else Certificates(files, config.node)
+        except CertificateError as error:
+            raise EngineFailure(
+                f"cannot use the certificate of node {config.node}: {error}"
+            ) from error
+        return Network(
+            TransportConfig(
+                cluster=config.cluster,
+                node=config.node,
+                secret=config.secret,
+                members=config.members,
+                entry_bytes_max=config.max_entry_bytes,
+            ),
+            receiver,
+            rng=self._rng,
+            new_nonce=new_nonce,
+            gate=DirectoryGate(book, self._fail),
+            certificates=certificates,
+        )
+
+    async def _start_listening(self, network: Network) -> None:
+        try:
+            await network.start()
+        except OSError as error:
+            node = self.config.node
+            host, port = self.config.members[node]
+            raise EngineFailure(
+                f"node {node} cannot listen on {host}:{port} ({error.strerror or error}); "
+                "stop the program that uses it, or change the address in the configuration"
+            ) from error
