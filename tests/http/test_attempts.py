@@ -16,7 +16,7 @@ from holdfast_coordinator.http.stream import frames as stream_frames
 
 from .access import EVERYTHING, access_of, bearer, grant, identity
 from .openapi import validator
-from .test_stream import connected
+from .stream.test_stream import connected
 
 SESSION = "the-session-of-a-worker"
 ACCESS = access_of(

@@ -22,9 +22,9 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.table.codec import decode_operation, encode_operation
 from holdfast_coordinator.config import HttpLimits
-from holdfast_coordinator.http.auth import authentication as callers
+from holdfast_coordinator.http.auth import authentication
 from holdfast_coordinator.http.routes import calls
-from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.http.server import problem_responses
 
 from .access import access_of, identity
 
@@ -106,7 +106,7 @@ def understood(name: str, data: bytes, *, msgpack: bool) -> Any:
         problem = raised
     assert problem.code is wire.Code.BAD_REQUEST
     assert problem.field is not None
-    assert len(refusals.response(problem).body or b"") < 4_000  # type: ignore[arg-type]
+    assert len(problem_responses.response(problem).body or b"") < 4_000  # type: ignore[arg-type]
     return None
 
 
@@ -198,8 +198,11 @@ def test_any_query(raw: str) -> None:
 @given(st.lists(st.one_of(text, text.map(lambda t: f"Bearer {t}")), max_size=3))
 def test_any_authorization_is_nobody(written: list[str]) -> None:
     access = access_of(identity("a"))
-    assert callers.find(access, written, None) is None
-    assert callers.find(access, written, {"subjectAltName": (("DNS", "x"), ("URI", "y"))}) is None
+    assert authentication.find(access, written, None) is None
+    assert (
+        authentication.find(access, written, {"subjectAltName": (("DNS", "x"), ("URI", "y"))})
+        is None
+    )
 
 
 # -- over the wire ---------------------------------------------------------------------------------------------------------

@@ -16,8 +16,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 from holdfast_coordinator.http.routes.calls import Calls, post, query
 from holdfast_coordinator.http.server.chunked_response import SlowReader, Stream
-from holdfast_coordinator.http.server.problem_responses import of_admin_refusal
-from holdfast_coordinator.node.types import AdminRefused
+from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
 if TYPE_CHECKING:
     from holdfast_coordinator.node.types import PayloadReader
@@ -48,10 +47,8 @@ class BackupCalls:
         self._is_sending = True
         try:
             await self._calls.barrier()
-            try:
+            with translate_admin_refusal():
                 head, payload = await self._calls.node.open_backup()
-            except AdminRefused as refused:
-                raise of_admin_refusal(refused) from None
             try:
                 return await self._send(request, head, payload)
             finally:

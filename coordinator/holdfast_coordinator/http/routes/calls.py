@@ -26,8 +26,7 @@ from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.rights import forbidden
 from holdfast_coordinator.http.auth.visibility import cycle_shown
 from holdfast_coordinator.http.routes.late_writes import LateWrites
-from holdfast_coordinator.http.server import media
-from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.time_slices import Turns
 from holdfast_coordinator.node.types import NodePort, Unknown
 
@@ -198,4 +197,4 @@ async def _expect(request: web.Request) -> web.StreamResponse | None:
         request.writer.output_size = 0
         return None
     # This runs outside the application's middleware, so it is not raised but returned.
-    return refusals.response(bad_request("Expect", "is not 100-continue"))
+    return problem_responses.response(bad_request("Expect", "is not 100-continue"))

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import hdrs, web
 
-from holdfast.protocol import bodies, queries, views
-from holdfast.protocol import operations as requests
+from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 from holdfast_coordinator.access import Right
@@ -19,8 +18,7 @@ from holdfast_coordinator.http.routes.report_views import (
     cluster_view,
     node_report_view,
 )
-from holdfast_coordinator.http.server.problem_responses import of_admin_refusal
-from holdfast_coordinator.node.types import AdminRefused
+from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -66,11 +64,9 @@ class ClusterCalls:
         query(request, queries.NONE)
         if request.body_exists:
             body = await decoded(request, bodies.decode_step_down)
-            audit_of(request).update(requests.step_down(body))
-        try:
+            audit_of(request).update(operations.step_down(body))
+        with translate_admin_refusal():
             leader = await self._calls.node.step_down()
-        except AdminRefused as refused:
-            raise of_admin_refusal(refused) from None
         audit_of(request).update(leader=leader)
         return answer(request, views.SteppedDown(leader))
 
@@ -82,18 +78,14 @@ class ClusterCalls:
                 "node", f"is not a node of this cluster; its nodes: {', '.join(names)}"
             )
         audit_of(request).update(node=body.node)
-        try:
+        with translate_admin_refusal():
             await self._calls.node.replace_node(body.node)
-        except AdminRefused as refused:
-            raise of_admin_refusal(refused) from None
         return answer(request, views.NodeReplaced(body.node))
 
     async def reload(self, request: web.Request) -> web.Response:
         query(request, queries.NONE)
-        try:
+        with translate_admin_refusal():
             epoch = await self._calls.node.reload()
-        except AdminRefused as refused:
-            raise of_admin_refusal(refused) from None
         return answer(request, views.Reloaded(epoch))
 
     async def openapi(self, request: web.Request) -> web.Response:

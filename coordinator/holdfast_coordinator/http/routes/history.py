@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from holdfast.protocol import bodies, queries
-from holdfast.protocol import operations as requests
+from holdfast.protocol import bodies, operations, queries
 from holdfast.protocol.export import export
 from holdfast.protocol.history_search import HistorySearch
 from holdfast.protocol.history_views import (
@@ -70,7 +69,7 @@ class HistoryCalls:
     ) -> web.Response:
         calls = self._calls
         node, shown_max = calls.node, calls.limits.waiters_shown_max
-        key = requests.explain(wanted)
+        key = operations.explain(wanted)
         identity = identity_of(request)
         authorize(identity, "GET /v1/locks/explain", (key,))
 
@@ -100,7 +99,7 @@ class HistoryCalls:
         self, request: web.Request, wanted: bodies.HistoryBody, consistency: queries.Consistency
     ) -> web.Response:
         calls, node = self._calls, self._calls.node
-        read = requests.read_history(wanted, calls.limits.list_limit_max)
+        read = operations.read_history(wanted, calls.limits.list_limit_max)
         identity = identity_of(request)
         authorize(identity, "GET /v1/history", (read.key,))
         if consistency == "linearizable":

@@ -12,8 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from holdfast.protocol import bodies, queries, views
-from holdfast.protocol import operations as requests
+from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import (
@@ -62,7 +61,7 @@ class LockCalls:
     async def acquire(self, request: web.Request) -> web.Response:
         calls = self._calls
         body = await body_of(request, bodies.decode_acquire)
-        operation = requests.acquire(body, calls.new_session, calls.machine_limits)
+        operation = operations.acquire(body, calls.new_session, calls.machine_limits)
         identity = identity_of(request)
         authorize(identity, "POST /v1/locks/acquire", operation.keys)
         metrics = calls.metrics
@@ -81,7 +80,7 @@ class LockCalls:
         return answer(request, views.grant_view(granted))
 
     async def late_write(self, request: web.Request) -> web.Response:
-        told = requests.late_write(await body_of(request, bodies.decode_late_write))
+        told = operations.late_write(await body_of(request, bodies.decode_late_write))
         authorize(identity_of(request), "POST /v1/locks/late-write", (told.key,))
         self._calls.late_writes.note(told)
         return answer(request, views.NotedView(noted=True))
@@ -90,7 +89,7 @@ class LockCalls:
 
     async def force_release(self, request: web.Request) -> web.Response:
         identity, told = identity_of(request), audit_of(request)
-        operation = requests.force_release(await body_of(request, bodies.decode_force_release))
+        operation = operations.force_release(await body_of(request, bodies.decode_force_release))
         told.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
         operation = replace(operation, operator=operator_of(identity, operation.operator))
@@ -104,7 +103,7 @@ class LockCalls:
 
     async def resolve(self, request: web.Request) -> web.Response:
         identity, told = identity_of(request), audit_of(request)
-        operation = requests.resolve(await body_of(request, bodies.decode_resolve))
+        operation = operations.resolve(await body_of(request, bodies.decode_resolve))
         told.update(operator=operation.operator, reason=operation.reason, tokens=[operation.token])
         if isinstance(operation, ResolveDone):
             told.update(marked_done=True)
@@ -130,14 +129,14 @@ class LockCalls:
     ) -> web.Response:
         calls = self._calls
         node, shown_max = calls.node, calls.limits.waiters_shown_max
-        read = requests.read(wanted, calls.limits.list_limit_max)
+        read = operations.read(wanted, calls.limits.list_limit_max)
         identity = identity_of(request)
 
         def state(machine: Machine, key: str) -> views.LockState:
             lock = machine.lock(key, shown_max)
             return lock_shown(identity, views.lock_state(lock, node.session_ref, shown_max))
 
-        if isinstance(read, requests.ReadOne):
+        if isinstance(read, operations.ReadOne):
             key = read.key
             authorize(identity, "GET /v1/locks", (key,))
             return await calls.read(request, consistency, lambda machine: state(machine, key))
@@ -178,7 +177,7 @@ class LockCalls:
         self, request: web.Request, wanted: bodies.ClosedReadBody, consistency: queries.Consistency
     ) -> web.Response:
         calls = self._calls
-        read = requests.read_closed(wanted, calls.limits.list_limit_max)
+        read = operations.read_closed(wanted, calls.limits.list_limit_max)
         prefixes = readable(identity_of(request), read.prefix)
 
         def page(machine: Machine, scan: Scan) -> views.ClosedPage:

@@ -15,8 +15,7 @@ from holdfast_coordinator.config import parse_address
 from holdfast_coordinator.config.types import NAME_RULE, is_name
 from holdfast_coordinator.http.auth.authentication import audit_of
 from holdfast_coordinator.http.routes.calls import Calls, answer, body_of, post
-from holdfast_coordinator.http.server.problem_responses import of_admin_refusal
-from holdfast_coordinator.node.types import AdminRefused
+from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -42,10 +41,8 @@ class MemberCalls:
             raise bad_request("raft", str(error)) from None
         http = _url(body.http)
         audit_of(request).update(node=body.node, raft=str(raft), http=http)
-        try:
+        with translate_admin_refusal():
             await self._calls.node.add_member(body.node, (raft.host, raft.port), http)
-        except AdminRefused as refused:
-            raise of_admin_refusal(refused) from None
         return answer(request, views.MemberAdded(body.node))
 
     async def remove(self, request: web.Request) -> web.Response:
@@ -53,10 +50,8 @@ class MemberCalls:
         if not is_name(body.node):
             raise bad_request("node", f"is not a name: {NAME_RULE}")
         audit_of(request).update(node=body.node)
-        try:
+        with translate_admin_refusal():
             await self._calls.node.remove_member(body.node)
-        except AdminRefused as refused:
-            raise of_admin_refusal(refused) from None
         return answer(request, views.MemberRemoved(body.node))
 
 

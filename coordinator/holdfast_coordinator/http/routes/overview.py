@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from holdfast.protocol import bodies, queries
-from holdfast.protocol import operations as requests
+from holdfast.protocol import bodies, operations, queries
 from holdfast.table.top import TopKeys, TopSessions, owner_of, wait_chain
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import identity_of
@@ -64,7 +63,7 @@ class OverviewCalls:
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         calls, identity = self._calls, identity_of(request)
         body = await decoded(request, bodies.decode_top)
-        read = requests.read_top(body, calls.limits.list_limit_max)
+        read = operations.read_top(body, calls.limits.list_limit_max)
         prefixes = readable(identity, read.prefix)
         scan = TopKeys(read.by, prefixes, read.limit)
 
@@ -78,7 +77,7 @@ class OverviewCalls:
     async def chain_of(self, request: web.Request) -> web.Response:
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         identity = identity_of(request)
-        key = requests.explain(await decoded(request, bodies.decode_explain))
+        key = operations.explain(await decoded(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
 
         def look(machine: Machine) -> WaitChain:
@@ -93,7 +92,7 @@ class OverviewCalls:
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         calls, identity = self._calls, identity_of(request)
         body = await decoded(request, bodies.decode_sessions)
-        read = requests.read_sessions(body, calls.limits.list_limit_max)
+        read = operations.read_sessions(body, calls.limits.list_limit_max)
         readable(identity, "")
         if read.token is None and read.session_ref is None:
             scan = TopSessions(_begins_with(read.owner, identity), read.limit)

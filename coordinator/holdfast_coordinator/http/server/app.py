@@ -31,8 +31,7 @@ from holdfast_coordinator.http.routes.holds import ChangeCalls
 from holdfast_coordinator.http.routes.locks import LockCalls
 from holdfast_coordinator.http.routes.members import MemberCalls
 from holdfast_coordinator.http.routes.overview import OverviewCalls
-from holdfast_coordinator.http.server import connections
-from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_coordinator.http.server.chunked_response import Patience
 from holdfast_coordinator.http.server.connections import Connection, Doors, Listener
 from holdfast_coordinator.http.server.direct import CLIENT_CLOSED_STATUS, Direct, InProgress
@@ -171,19 +170,17 @@ def _outermost(metrics: Metrics, in_progress: InProgress) -> Middleware:
                 raise Problem(Code.OVERLOADED, "this node has too many requests in progress")
             response = await handler(request)
             status = response.status
-        except asyncio.CancelledError:
-            raise  # the caller has disconnected
         except Exception as error:
             if isinstance(error, ConnectionError) and _has_gone(request):
                 raise
             if request.writer.output_size > 0:
                 # A stream has begun: a second answer would be taken for a part of it. The connection ends in the middle.
-                refusals.log_fault(error, route=_route(request), method=request.method)
+                problem_responses.log_fault(error, route=_route(request), method=request.method)
                 raise ConnectionError("the answer has begun; a problem cannot be sent") from error
             problem = _problem_of(error, request)
             metrics.count_rejected(problem.code.value, problem.limit)
             status = problem.status
-            return refusals.response(problem)
+            return problem_responses.response(problem)
         else:
             return response
         finally:
@@ -210,11 +207,11 @@ def _problem_of(error: Exception, request: web.Request) -> Problem:
     if isinstance(error, Problem):
         return error
     if isinstance(error, web.HTTPException):
-        return refusals.of_http_exception(error)
+        return problem_responses.of_http_exception(error)
     if isinstance(error, web.RequestPayloadError):
         return Problem(Code.BAD_REQUEST, "body: it is not transferred correctly", field="body")
-    refusals.log_fault(error, route=_route(request), method=request.method)
-    return refusals.internal()
+    problem_responses.log_fault(error, route=_route(request), method=request.method)
+    return problem_responses.internal()
 
 
 class _ProblemConnection(Connection):
@@ -233,12 +230,12 @@ class _ProblemConnection(Connection):
         if request.writer.output_size > 0:
             raise ConnectionError("the answer has begun; a second one cannot be sent") from exc
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            refusals.log_fault(exc, route=_UNMATCHED, method="other")
-            problem = refusals.internal()
+            problem_responses.log_fault(exc, route=_UNMATCHED, method="other")
+            problem = problem_responses.internal()
         else:
-            problem = refusals.of_unreadable_head(exc, self.limits)
+            problem = problem_responses.of_unreadable_head(exc, self.limits)
         self.metrics.count_rejected(problem.code.value, problem.limit)
-        response = refusals.response(problem)
+        response = problem_responses.response(problem)
         response.force_close()
         return response
 

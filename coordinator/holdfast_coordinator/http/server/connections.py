@@ -25,7 +25,7 @@ import structlog
 from aiohttp import StreamReader, web
 from aiohttp.http_parser import HttpRequestParser
 
-from holdfast_coordinator.http.server import plaintext_rejection as plain
+from holdfast_coordinator.http.server import plaintext_rejection
 from holdfast_coordinator.http.server.direct import HEADS_BEGIN
 from holdfast_coordinator.http.stream.arrivals import Arrivals
 
@@ -127,20 +127,12 @@ _PRIVATE_PARTS: Final = (
     "_force_close",
     "_handler_waiter",
     "_keepalive_handle",
-    "_keepalive_timeout",
     "_message_tail",
     "_messages",
     "_next_keepalive_close_time",
     "_parser",
     "_request_in_progress",
     "_waiter",
-)
-
-
-_PRIVATE_PARTS_OF_WEBSOCKETS: Final = (
-    "_heartbeat_when",
-    "_on_data_received",
-    "_pong_response_cb",
 )
 
 
@@ -155,7 +147,6 @@ def can_answer_directly(
         and all(hasattr(handler, part) for part in _PRIVATE_PARTS)
         and hasattr(parser, "message_consumed")  # not in 3.14.0
         and hasattr(StreamReader, "_buffer")
-        and all(hasattr(web.WebSocketResponse, part) for part in _PRIVATE_PARTS_OF_WEBSOCKETS)
     )
 
 
@@ -185,7 +176,7 @@ class Connection(web.RequestHandler, Guest):
     def set_parser(self, parser: Any, data_received_cb: Callable[[], None] | None = None) -> None:
         """From now on this is a WebSocket."""
         if self.direct is not None:
-            self.arrivals = Arrivals()
+            self.arrivals = Arrivals(data_received_cb, self._loop.time)
             self.arrivals.follow(self._message_tail)
         super().set_parser(parser, data_received_cb)
 
@@ -253,7 +244,7 @@ class Connection(web.RequestHandler, Guest):
                 messages.clear()
                 parser.message_consumed()
                 # No call takes as long as that, so it is never taken for idle.
-                self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
+                self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
                 self._head_came()
                 if isinstance(call, bytes):
                     transport.write(call)
@@ -429,7 +420,7 @@ class Listener:
         try:
             if certificate is None:
                 await loop.connect_accepted_socket(lambda: connection, raw)
-            elif await plain.was_turned_away(raw, TLS_SECONDS_MAX):
+            elif await plaintext_rejection.was_turned_away(raw, TLS_SECONDS_MAX):
                 self._doors.ended(TLS_FAILED)
             else:
                 context = certificate.contexts()

@@ -35,8 +35,7 @@ from holdfast_coordinator.http.auth.authentication import find
 from holdfast_coordinator.http.auth.ownership import owned, shown
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import PATHS
-from holdfast_coordinator.http.server import media
-from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.node.types import Submission, Unknown, overloaded
 
 if TYPE_CHECKING:
@@ -55,6 +54,18 @@ ACQUIRE: Final = f"{wire.API_PREFIX}/locks/acquire"
 _PATHS: Final = (ACQUIRE, *(wire.API_PREFIX + path for path in PATHS))
 HEADS_BEGIN: Final = tuple(f"POST {path} HTTP/1.1\r\n".encode() for path in _PATHS)
 """Of the requests that may come here."""
+
+SUPPORTED_FIELDS: Final = frozenset(
+    {
+        *("session", "ttl_ms", "owner", "context", "request_id", "settled", "key", "keys"),
+        *("mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt"),
+        *("token", "outcome", "result", "retain_ms", "value", "number"),
+    }
+)
+"""Request body fields that the fast path accepts.
+
+A request that sets any other field of its body type, such as `wait_ms` or a newly added field, takes the general path.
+"""
 
 CLIENT_CLOSED_STATUS: Final = 499
 """Nobody sees it: in the metrics it counts requests whose caller went away."""
@@ -83,6 +94,19 @@ class _Kind(NamedTuple):
     """In `rights.CALLS`."""
     definition: Definition
     decode: Callable[..., Any]
+    unsupported_defaults: tuple[tuple[str, object], ...]
+    """Name and default value of each body field outside `SUPPORTED_FIELDS`."""
+
+
+def _build_route(path: str) -> _Kind:
+    """Derive a route's decoder and fast-path guard from its request body type."""
+    definition = CALLS[path]
+    unsupported = tuple(
+        (field.name, field.default)
+        for field in msgspec.structs.fields(definition.body)
+        if field.name not in SUPPORTED_FIELDS
+    )
+    return _Kind(path, f"POST {path}", definition, Decoder(definition.body).decode, unsupported)
 
 
 _Told = tuple[str, int, bytes]
@@ -123,10 +147,7 @@ class Direct:
         self.in_progress = in_progress
         self._access = access
         self._has_rates = bool(rates)
-        self._kinds = {
-            path: _Kind(path, f"POST {path}", CALLS[path], Decoder(CALLS[path].body).decode)
-            for path in _PATHS
-        }
+        self._kinds = {path: _build_route(path) for path in _PATHS}
 
     def call_of(
         self, message: object, body: StreamReader, connection: Answering
@@ -167,18 +188,18 @@ class Direct:
                 after_ms = node.turn_away(identity.name or "")
                 if after_ms is not None:
                     return self._turned_away(after_ms, chunks[0], is_msgpack=is_msgpack)
-            operation = kind.definition.operation(
-                kind.decode(chunks[0], msgpack=is_msgpack),
-                self.calls.new_session,
-                self.calls.machine_limits,
-            )
-            if type(operation) is Acquire:
-                if operation.wait_ms or self._has_rates:
+            decoded = kind.decode(chunks[0], msgpack=is_msgpack)
+            for name, default in kind.unsupported_defaults:
+                if getattr(decoded, name) != default:
                     return None
-                if identity is not EVERYBODY:
-                    authorize(identity, kind.name, operation.keys)
-            elif identity is not EVERYBODY:
-                authorize(identity, kind.name)
+            operation = kind.definition.operation(
+                decoded, self.calls.new_session, self.calls.machine_limits
+            )
+            keys = operation.keys if type(operation) is Acquire else None
+            if keys is not None and self._has_rates:
+                return None
+            if identity is not EVERYBODY:
+                authorize(identity, kind.name, keys)
         except Problem:
             return None  # the ordinary way finds the same, and says so
         wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
@@ -280,12 +301,18 @@ class DirectCall(Submission):
     def _refused(self, problem: Problem) -> _Told:
         code, status = problem.code.value, problem.status
         self._direct.calls.metrics.count_rejected(code, problem.limit)
-        lines = [f"{name}: {value}\r\n" for name, value in refusals.headers_of(problem).items()]
-        return code, status, sent(status, "".join(lines).encode(), refusals.body_of(problem))
+        lines = [
+            f"{name}: {value}\r\n" for name, value in problem_responses.headers_of(problem).items()
+        ]
+        return (
+            code,
+            status,
+            sent(status, "".join(lines).encode(), problem_responses.body_of(problem)),
+        )
 
     def _failed(self, error: Exception) -> _Told:
-        refusals.log_fault(error, route=self._kind.path, method=hdrs.METH_POST)
-        return self._refused(refusals.internal())
+        problem_responses.log_fault(error, route=self._kind.path, method=hdrs.METH_POST)
+        return self._refused(problem_responses.internal())
 
     def _end(self, outcome: str, status: int, response: bytes) -> None:
         self._count(outcome, status)
@@ -308,7 +335,7 @@ def sent(status: int, headers: bytes, body: bytes) -> bytes:
 
 
 def refusal(retry_after_ms: int) -> bytes:
-    """What `refusals.response` makes of the refusal of a full node, as it is sent."""
+    """What `problem_responses.response` makes of the refusal of a full node, as it is sent."""
     problem = b"%b%d}" % (_REFUSAL, retry_after_ms)
     return (
         b"HTTP/1.1 503 Service Unavailable\r\n"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.wrong_port import looks_like_http
-from holdfast_coordinator.http.server import problem_responses as refusals
+from holdfast_coordinator.http.server import problem_responses
 from holdfast_coordinator.http.server.direct import sent
 
 if TYPE_CHECKING:
@@ -60,4 +60,4 @@ def _tell(there: Future[None]) -> None:
 def _answer() -> bytes:
     problem = bad_request("address", "begins with http, and this port speaks TLS; write https://")
     headers = f"Content-Type: {wire.MEDIA_PROBLEM}\r\nConnection: close\r\n"
-    return sent(problem.status, headers.encode(), refusals.body_of(problem))
+    return sent(problem.status, headers.encode(), problem_responses.body_of(problem))

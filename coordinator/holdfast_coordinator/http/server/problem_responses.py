@@ -5,6 +5,7 @@ Rule: always JSON, also for callers that use msgpack, because proxies and people
 
 from __future__ import annotations
 
+import contextlib
 import traceback
 from typing import TYPE_CHECKING, Any
 
@@ -16,10 +17,12 @@ from aiohttp.http_exceptions import LineTooLong
 from holdfast import wire
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
+from holdfast_coordinator.node.types import AdminRefused
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from holdfast_coordinator.config import HttpLimits
-    from holdfast_coordinator.node.types import AdminRefused
 
 _log = structlog.get_logger("holdfast.http")
 _encode = msgspec.json.Encoder().encode
@@ -45,14 +48,18 @@ def headers_of(problem: Problem) -> dict[str, str]:
     return headers
 
 
-def of_admin_refusal(refused: AdminRefused) -> Problem:
+@contextlib.contextmanager
+def translate_admin_refusal() -> Iterator[None]:
     """What an operator asked for and did not get."""
     codes = {
         "no_leader": Code.NO_LEADER,
         "conflict": Code.CONFLICT,
         "unknown": Code.UNKNOWN_OUTCOME,
     }
-    return Problem(codes[refused.code], str(refused))
+    try:
+        yield
+    except AdminRefused as refused:
+        raise Problem(codes[refused.code], str(refused)) from None
 
 
 def of_http_exception(error: web.HTTPException) -> Problem:

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 SMALL_FRAME_BYTES: Final = 4 * 1024
 """Some fifty operations: a third of a millisecond. A larger frame is taken in a turn of its own."""
 
+HEARTBEAT_RESET_SECONDS: Final = 1.0
+"""Minimum interval between resets of aiohttp's ping timer, each of which schedules a callback."""
+
 _LAST: Final = 0x80
 """In the first byte of a frame: it ends a message (RFC 6455, 5.2)."""
 _BINARY: Final = 0x82
@@ -34,7 +37,14 @@ _HEAD_BYTES_MAX: Final = 10
 class Arrivals:
     """Of one connection, from its upgrade on."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        reset_heartbeat: Callable[[], None] | None = None,
+        now: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        self._reset_heartbeat = reset_heartbeat
+        self._now = now
+        self._next_reset_at = 0.0
         self.taker: Callable[[bytes], bool] | None = None
         """Takes the content of a frame, if it can at once. Set while the task of the connection waits for the next frame."""
         self._is_between = True
@@ -56,6 +66,9 @@ class Arrivals:
                 mask = data[begin - _MASK_BYTES : begin] * (length // _MASK_BYTES + 1)
                 bits = int.from_bytes(data[begin:]) ^ int.from_bytes(mask[:length])
                 if taker(bits.to_bytes(length)):
+                    if self._reset_heartbeat and (now := self._now()) >= self._next_reset_at:
+                        self._next_reset_at = now + HEARTBEAT_RESET_SECONDS
+                        self._reset_heartbeat()
                     return True
         self.taker = None  # aiohttp may wake the task, and then it does not wait
         self.follow(data)

@@ -136,7 +136,9 @@ class Connection:
         self._is_ended = False
         self._identity = identity_of(request)
         self._tenant = self._identity.name or ""
-        self._may_all = all(may_always(self._identity, call) for call in frames.CALLS.values())
+        self._may_all = all(
+            may_always(self._identity, call) for call in frames.ENTRY_ROUTES.values()
+        )
         """Every operation of a frame, for every key: then no entry has to be asked about."""
         self._watches: dict[int, tuple[Watch, asyncio.Task[None]]] = {}
         self._draining: asyncio.Task[None] | None = None
@@ -179,17 +181,8 @@ class Connection:
             machine = self._shared.calls.node.machine
         except HalfApplied:
             return False
-        self._hear()
         self._take(data, machine)
         return True
-
-    def _hear(self) -> None:
-        """The client is there: no ping is needed for a while, nor the answer to the last one."""
-        socket = self._socket
-        if socket._pong_response_cb is None:
-            socket._heartbeat_when = self._loop.time() + SILENCE_SECONDS
-        else:
-            socket._on_data_received()
 
     async def taken(self) -> bool:
         """Whether the client took, in time, what is on its way to it; else it is cut off. Meanwhile nothing is read from it."""
@@ -227,15 +220,10 @@ class Connection:
         began = self._shared.calls.metrics.now()
         submissions: list[_Call] = []
         room = stream_wire.WINDOW - len(self._open)
-        # Whoever may do everything is asked nothing more about an ordinary entry of a session that was used before.
-        known = self._sessions if self._may_all and not self._has_rates else {}
-        limits = self._shared.calls.machine_limits
-        for entry, ordinary in zip(entries, frames.ordinary(entries, known, limits), strict=True):
-            operation = ordinary
-            if operation is None or len(submissions) >= room:
-                operation = self._unusual(entry, machine, has_room=len(submissions) < room)
-                if operation is None:
-                    continue
+        for entry in entries:
+            operation = self._unusual(entry, machine, has_room=len(submissions) < room)
+            if operation is None:
+                continue
             # As by `Submission(operation)`, but without a call of Python for each operation.
             call = _new_call(_Call)
             call.operation = operation

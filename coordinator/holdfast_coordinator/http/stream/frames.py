@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Pro
 
 import msgspec
 
-from holdfast.protocol import operations as requests
-from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol import stream_wire
 from holdfast.protocol.bodies import AttemptBody, refuse_invalid
+from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
-from holdfast.table.limits import KEY_CHARS_SURELY_SHORT
-from holdfast.table.operations import Acquire, Release, ReleaseOutcome
+from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import (
     Cancelled,
     Checkpointed,
@@ -29,10 +28,10 @@ from holdfast.table.outcomes import (
     Renewed,
     SessionOpened,
 )
-from holdfast.wire import CONTEXT_BYTES_MAX, INTEGER_MAX, MS_PER_SECOND
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
     from holdfast.table import Limits
     from holdfast.table.operations import Operation
@@ -48,21 +47,21 @@ class Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=
     call: int
 
 
-class OpenEntry(Entry, frozen=True, tag=numbers.OPEN):
+class OpenEntry(Entry, frozen=True, tag=stream_wire.OPEN):
     session: str
     ttl_ms: int
     owner: str | None = None
 
 
-class RenewEntry(Entry, frozen=True, tag=numbers.RENEW):
+class RenewEntry(Entry, frozen=True, tag=stream_wire.RENEW):
     session: str
 
 
-class CloseEntry(Entry, frozen=True, tag=numbers.CLOSE):
+class CloseEntry(Entry, frozen=True, tag=stream_wire.CLOSE):
     session: str
 
 
-class AcquireEntry(Entry, frozen=True, tag=numbers.ACQUIRE):
+class AcquireEntry(Entry, frozen=True, tag=stream_wire.ACQUIRE):
     """`names`: one key, or an array of several. Reads like the body of the plain call."""
 
     session: str
@@ -91,18 +90,18 @@ class AcquireEntry(Entry, frozen=True, tag=numbers.ACQUIRE):
         return None if isinstance(self.names, str) else self.names
 
 
-class ReleaseEntry(Entry, frozen=True, tag=numbers.RELEASE):
+class ReleaseEntry(Entry, frozen=True, tag=stream_wire.RELEASE):
     session: str
     token: int
     outcome: ReleaseOutcome | None = None
 
 
-class CancelEntry(Entry, frozen=True, tag=numbers.CANCEL):
+class CancelEntry(Entry, frozen=True, tag=stream_wire.CANCEL):
     session: str
     request_id: int | str
 
 
-class CompleteEntry(Entry, frozen=True, tag=numbers.COMPLETE):
+class CompleteEntry(Entry, frozen=True, tag=stream_wire.COMPLETE):
     session: str
     token: int
     result: str
@@ -110,7 +109,7 @@ class CompleteEntry(Entry, frozen=True, tag=numbers.COMPLETE):
     keys: list[str] | None = None
 
 
-class CheckpointEntry(Entry, frozen=True, tag=numbers.CHECKPOINT):
+class CheckpointEntry(Entry, frozen=True, tag=stream_wire.CHECKPOINT):
     session: str
     token: int
     value: str
@@ -121,19 +120,19 @@ class Watching(Entry, frozen=True):
     """What is no operation, and says something about a watch."""
 
 
-class WatchEntry(Watching, frozen=True, tag=numbers.WATCH):
+class WatchEntry(Watching, frozen=True, tag=stream_wire.WATCH):
     prefix: str = ""
     after: int | None = None
-    window: int = numbers.EVENTS_WINDOW_MAX
+    window: int = stream_wire.EVENTS_WINDOW_MAX
 
 
-class MoreEntry(Watching, frozen=True, tag=numbers.EVENTS):
+class MoreEntry(Watching, frozen=True, tag=stream_wire.EVENTS):
     """`call` is that of the watch."""
 
     count: int
 
 
-class UnwatchEntry(Watching, frozen=True, tag=numbers.UNWATCH):
+class UnwatchEntry(Watching, frozen=True, tag=stream_wire.UNWATCH):
     """`call` is that of the watch."""
 
 
@@ -243,7 +242,7 @@ _DEFAULTS: Final = {
 
 def call_of(entry: AnyOperation) -> str:
     """The plain call that asks the same, as `rights.CALLS` names it."""
-    return CALLS[type(entry)]
+    return ENTRY_ROUTES[type(entry)]
 
 
 def keys_of(entry: AnyOperation) -> Sequence[str] | None:
@@ -253,7 +252,7 @@ def keys_of(entry: AnyOperation) -> Sequence[str] | None:
     return (entry.names,) if isinstance(entry.names, str) else entry.names
 
 
-CALLS: Final[dict[type, str]] = {
+ENTRY_ROUTES: Final[dict[type, str]] = {
     OpenEntry: "POST /v1/sessions",
     RenewEntry: "POST /v1/sessions/renew",
     CloseEntry: "POST /v1/sessions/close",
@@ -267,75 +266,15 @@ CALLS: Final[dict[type, str]] = {
 
 def operation_of(entry: AnyOperation, limits: Limits) -> Operation:
     """What the machine is asked. Raises `Problem` that names the field."""
-    return _OPERATIONS[type(entry)](entry, limits)
-
-
-def ordinary(
-    entries: Sequence[AnyEntry | Wrong],
-    sessions: Mapping[str, tuple[str, object]],
-    limits: Limits,
-) -> list[Operation | None]:
-    """The same as `operation_of` for nearly every entry, in one call for a whole frame: a release, or an acquire of one key and
-    without terms. `sessions`: those that were checked before, by what the caller calls them; first in each is its id
-    in the lock table. None: ask `operation_of`, which also says what is wrong."""
-    operations: list[Operation | None] = []
-    wait_ms_max = limits.wait_ms_max
-    for entry in entries:
-        operation: Operation | None = None
-        if type(entry) is ReleaseEntry:
-            known = sessions.get(entry.session)
-            if known is not None and 0 < entry.token <= INTEGER_MAX and entry.outcome is None:
-                operation = Release(known[0], entry.token)
-        elif type(entry) is AcquireEntry and entry.attempt is None:
-            known = sessions.get(entry.session)
-            key, request_id = entry.names, entry.request_id
-            settled, context = entry.settled, entry.context
-            if (
-                known is not None
-                and type(key) is str
-                and 0 < len(key) <= KEY_CHARS_SURELY_SHORT
-                and key.isascii()
-                and key.isprintable()
-                and key[0] != " " != key[-1]
-                and type(request_id) is int
-                and 0 <= request_id <= INTEGER_MAX
-                and (settled is None or 0 <= settled <= INTEGER_MAX)
-                and (
-                    context is None
-                    or (len(context) <= _CONTEXT_CHARS_MAX and context.isprintable())
-                )
-                and 0 <= entry.wait_ms <= wait_ms_max
-                and entry.owner is None
-                and entry.mode == "exclusive"
-                and entry.limit is None
-                and entry.on_unclean == "grant"
-                and entry.delay_ms is None
-                and not entry.require_clean
-            ):
-                operation = Acquire(
-                    (key,), known[0], None, entry.wait_ms, request_id, settled, None, context
-                )
-        operations.append(operation)
-    return operations
-
-
-_CONTEXT_CHARS_MAX: Final = CONTEXT_BYTES_MAX // 4
-"""A longer one may have too many bytes."""
+    return _OPERATIONS[type(entry)](entry, _no_new_session, limits)
 
 
 def _no_new_session() -> str:
     raise AssertionError("an entry brings its session")
 
 
-_OPERATIONS: Final[dict[type, Callable[[Any, Limits], Operation]]] = {
-    OpenEntry: lambda entry, limits: requests.open_session(entry, _no_new_session, limits),
-    RenewEntry: lambda entry, _: requests.renew_session(entry),
-    CloseEntry: lambda entry, _: requests.close_session(entry),
-    AcquireEntry: lambda entry, limits: requests.acquire(entry, _no_new_session, limits),
-    ReleaseEntry: lambda entry, _: requests.release(entry),
-    CancelEntry: lambda entry, _: requests.cancel(entry),
-    CompleteEntry: lambda entry, _: requests.complete(entry),
-    CheckpointEntry: lambda entry, _: requests.checkpoint(entry),
+_OPERATIONS: Final = {
+    kind: CALLS[route.removeprefix("POST ")].operation for kind, route in ENTRY_ROUTES.items()
 }
 
 
@@ -345,21 +284,21 @@ _OPERATIONS: Final[dict[type, Callable[[Any, Limits], Operation]]] = {
 def hello(node: str, heartbeat_seconds: float) -> list[Any]:
     """`heartbeat_seconds`: a watch hears something at least so often."""
     told = {
-        "version": numbers.STREAM_VERSION,
+        "version": stream_wire.STREAM_VERSION,
         "node": node,
-        "window": numbers.WINDOW,
-        "frame_operations_max": numbers.FRAME_OPERATIONS_MAX,
-        "frame_bytes_max": numbers.FRAME_BYTES_MAX,
+        "window": stream_wire.WINDOW,
+        "frame_operations_max": stream_wire.FRAME_OPERATIONS_MAX,
+        "frame_bytes_max": stream_wire.FRAME_BYTES_MAX,
         "heartbeat_ms": round(heartbeat_seconds * MS_PER_SECOND),
     }
-    return [numbers.HELLO, 0, told]
+    return [stream_wire.HELLO, 0, told]
 
 
 def leader(status: ClusterStatus) -> tuple[Any, ...] | None:
     """None: this node itself leads, or it knows no leader."""
     for node in status.nodes:
         if node.name == status.leader != status.node:
-            return (numbers.LEADER, 0, node.name, node.http)
+            return (stream_wire.LEADER, 0, node.name, node.http)
     return None
 
 
@@ -367,7 +306,7 @@ def members(status: ClusterStatus) -> tuple[Any, ...] | None:
     """None: they are those of the beginning, and clients were given their addresses."""
     if not status.has_changed:
         return None
-    return (numbers.MEMBERS, 0, [node.http for node in status.nodes])
+    return (stream_wire.MEMBERS, 0, [node.http for node in status.nodes])
 
 
 class Answered(Protocol):
@@ -406,7 +345,7 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
         number, outcome = call.number, call.outcome
         kind = type(outcome)
         if kind is Released:
-            entry: tuple[Any, ...] = (numbers.RELEASE, number)
+            entry: tuple[Any, ...] = (stream_wire.RELEASE, number)
         elif kind is Granted:
             # The caller knows the keys, in whose order are `before` and the checkpoints, and the mode.
             before: list[tuple[Any, ...] | None] = []
@@ -420,7 +359,7 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
                 else:
                     before.append((each.token, each.ended, each.floor, each.resolved))
             entry = (
-                numbers.ACQUIRE,
+                stream_wire.ACQUIRE,
                 number,
                 outcome.token,
                 outcome.remaining_ms,
@@ -437,28 +376,28 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
                 if outcome.recovering:
                     entry = (*entry, outcome.recovering)
         elif kind is Renewed:
-            entry = (numbers.RENEW, number, outcome.remaining_ms, outcome.forced)
+            entry = (stream_wire.RENEW, number, outcome.remaining_ms, outcome.forced)
         elif kind is SessionOpened:
-            entry = (numbers.OPEN, number, outcome.ttl_ms, outcome.remaining_ms)
+            entry = (stream_wire.OPEN, number, outcome.ttl_ms, outcome.remaining_ms)
         elif kind is Closed:
-            entry = (numbers.CLOSE, number, outcome.released)
+            entry = (stream_wire.CLOSE, number, outcome.released)
         elif kind is Cancelled:
-            entry = (numbers.CANCEL, number, outcome.released)
+            entry = (stream_wire.CANCEL, number, outcome.released)
         elif kind is Completed:
-            entry = (numbers.COMPLETE, number, outcome.remaining_ms)
+            entry = (stream_wire.COMPLETE, number, outcome.remaining_ms)
         else:
-            entry = (numbers.CHECKPOINT, number)
+            entry = (stream_wire.CHECKPOINT, number)
         told.append(entry)
     return told
 
 
 def refused(call: int, problem: Problem) -> tuple[Any, ...]:
-    return (numbers.REFUSED, call, problem.status, problem.body())
+    return (stream_wire.REFUSED, call, problem.status, problem.body())
 
 
 def ended(session: str) -> tuple[Any, ...]:
-    return (numbers.ENDED, 0, session)
+    return (stream_wire.ENDED, 0, session)
 
 
 def forced(session: str, tokens: tuple[int, ...]) -> tuple[Any, ...]:
-    return (numbers.FORCED, 0, session, tokens)
+    return (stream_wire.FORCED, 0, session, tokens)

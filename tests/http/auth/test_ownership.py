@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from holdfast.table import Limits, Machine
 from holdfast_coordinator.http.auth import ownership
 
-from .access import EVERYTHING, access_of, bearer, credential, grant, identity
+from ..access import EVERYTHING, access_of, bearer, credential, grant, identity  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,6 +4,7 @@ node refuses plain acquires before it reads them, and nobody who would be let in
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 from typing import TYPE_CHECKING, Any
 
@@ -11,11 +12,12 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from holdfast.protocol import calls
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.node.types import overloaded
 
-from ..access import (  # noqa: TID252 - tests are no package that is on the path
+from ...access import (  # noqa: TID252 - tests are no package that is on the path
     access_of,
     credential,
     grant,
@@ -228,6 +230,21 @@ async def test_the_usual_calls_need_no_task(wire, node, monkeypatch):
         _, _, granted = await wire.post(ACQUIRE, BODY)
         released = {"session": granted["session"], "token": granted["token"]}
         assert (await wire.post("/v1/locks/release", released))[0] == 200
+
+
+async def test_a_new_body_field_takes_the_general_path(serve, node, monkeypatch):
+    """The guard follows the body type: the fast path serves a request only while the new field has its default."""
+    path = "/v1/sessions"
+    definition = calls.CALLS[path]
+    extended = msgspec.defstruct("Extended", [("priority", int, 0)], bases=(definition.body,))
+    monkeypatch.setitem(calls.CALLS, path, dataclasses.replace(definition, body=extended))
+    wire = await opened((await serve(node)).port)
+    general = []
+    monkeypatch.setattr(connections.Connection, "request_began", lambda _: general.append(path))
+    for fields, expected in (({}, []), ({"priority": 0}, []), ({"priority": 1}, [path])):
+        assert (await wire.post(path, {"ttl_ms": 10_000, **fields}))[0] == 201
+        assert general == expected
+    wire.writer.close()
 
 
 class _Pensive:

@@ -17,7 +17,7 @@ from holdfast.table.limits import TRAIL_BLOCK_RECORDS
 from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import Turns
 
-from .openapi import validator
+from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -29,7 +29,7 @@ from holdfast_coordinator.server_certificates import (
     warnings,
 )
 
-from ..access import (  # noqa: TID252 - tests are no package that is on the path
+from ...access import (  # noqa: TID252 - tests are no package that is on the path
     access_of,
     bearer,
     grant,

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.protocol import stream_wire as numbers
 
-from .access import access_of, bearer, grant, identity
+from ..access import access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
 from .test_stream import acquire, connected
 
 if TYPE_CHECKING:

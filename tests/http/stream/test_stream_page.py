@@ -18,7 +18,7 @@ from holdfast_coordinator.http.stream import frames as stream_frames
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "stream.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "stream.md").read_text()
 PROSE = " ".join(PAGE.split())
 """The page as one line, so that its line breaks do not matter."""
 

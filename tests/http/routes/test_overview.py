@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import structlog
 
-from .access import access_of, bearer, grant, identity
+from ..access import access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

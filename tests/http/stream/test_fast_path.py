@@ -100,6 +100,16 @@ def test_what_cannot_be_taken_now_is_left_to_aiohttp() -> None:
     assert arrivals.take(frame)
 
 
+def test_fast_path_frames_reset_the_ping_timer_once_per_second() -> None:
+    times, resets = [], []
+    arrivals = Arrivals(lambda: resets.append(times[-1]), lambda: times[-1])
+    arrivals.taker = lambda _: True
+    for now in (5.0, 5.5, 6.0, 6.9, 40.0):
+        times.append(now)
+        assert arrivals.take(Frame(BINARY, content(40, 1)).sent)
+    assert resets == [5.0, 6.0, 40.0]
+
+
 # -- the stream ------------------------------------------------------------------------------------------------------------
 
 
@@ -149,6 +159,36 @@ async def test_a_usual_frame_wakes_no_task(caller: Any, node: Any, monkeypatch: 
             answer = msgspec.msgpack.decode((await socket.receive()).data)
             assert answer[0][:2] == [stream_wire.OPEN, number]
         assert woken == []
+
+
+async def test_both_paths_submit_and_respond_identically(
+    serve: Any, make_node: Any, monkeypatch: Any
+) -> None:
+    session = "s" * 32
+    entries = [
+        (stream_wire.OPEN, 1, session, 10_000),
+        (stream_wire.ACQUIRE, 2, session, 1, "k"),
+        (stream_wire.ACQUIRE, 3, session, 2, "k"),
+        (stream_wire.ACQUIRE, 4, session, 3, ["a", "b"], 0, 1, "o", "c" * 99, "shared", 2),
+        (stream_wire.RELEASE, 5, session, "not a token"),
+        (stream_wire.RELEASE, 6, session, 1, "failed"),
+        (stream_wire.RENEW, 7, session, "an unknown field"),
+        (stream_wire.CLOSE, 8, session),
+        "not an entry",
+    ]
+    results = []
+    for is_fast in (True, False):
+        monkeypatch.setattr(connections, "can_answer_directly", lambda it=is_fast: it)
+        node = make_node()
+        caller = await serve(node)
+        async with caller.http.ws_connect(f"{caller.url}/v1/stream") as socket:
+            responses = [(await socket.receive()).data]
+            for entry in entries:
+                await socket.send_bytes(msgspec.msgpack.encode([entry]))
+                responses.append((await socket.receive()).data)
+        assert responses[-1] == stream_wire.CLOSE_PROTOCOL
+        results.append((node.submitted, responses))
+    assert results[0] == results[1]
 
 
 async def test_without_private_parts_aiohttp_reads_everything(

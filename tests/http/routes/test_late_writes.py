@@ -10,7 +10,7 @@ import holdfast
 from holdfast.fencing import MemoryGuard, Stale
 from holdfast_coordinator.http.routes.late_writes import KEPT_MAX, SHOWN_MAX
 
-from .access import access_of, bearer, grant, identity
+from ..access import access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
 
 WHERE = {
     "explain": ("/v1/locks/explain", {"key": "k"}),

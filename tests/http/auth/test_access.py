@@ -13,8 +13,8 @@ from holdfast_coordinator.access import EVERYBODY, Right
 from holdfast_coordinator.http import create_app
 from holdfast_coordinator.http.auth import rights
 
-from .access import EVERYTHING, access_of, bearer, grant, identity
-from .openapi import DOCUMENT
+from ..access import EVERYTHING, access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
+from ..openapi import DOCUMENT  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import Callable

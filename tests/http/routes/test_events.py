@@ -22,7 +22,7 @@ from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, Patience
 from holdfast_coordinator.http.stream.watchers import WOKEN_TOGETHER, Watchers
 
-from .openapi import validator
+from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -1,0 +1,31 @@
+"""A stream entry can express everything that the body of the equivalent HTTP request can."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from holdfast.protocol.calls import CALLS
+from holdfast.protocol.problems import Problem
+from holdfast.table import Limits
+from holdfast_coordinator.http.stream import frames
+
+
+@pytest.mark.parametrize(("entry", "route"), frames.ENTRY_ROUTES.items())
+def test_an_entry_has_every_field_of_its_request_body(entry, route):
+    """A field added to a body must be appended to its entry, with the same type and default."""
+    body = CALLS[route.removeprefix("POST ")].body
+    expected = {field.name: field for field in msgspec.structs.fields(body)}
+    actual = {field.name: field for field in msgspec.structs.fields(entry)}
+    del actual["call"]
+    if entry is frames.AcquireEntry:
+        # `names` replaces `key` and `keys`, and the stream has no implicit sessions.
+        del actual["names"], expected["key"], expected["keys"], expected["ttl_ms"]
+    assert actual.keys() == expected.keys()
+    for name in actual.keys() - {"session", "request_id"}:  # the stream requires these two
+        assert actual[name] == expected[name]
+
+
+def test_an_invalid_token_is_rejected():
+    with pytest.raises(Problem, match="token"):
+        frames.operation_of(frames.ReleaseEntry(1, "s" * 32, 0), Limits())
