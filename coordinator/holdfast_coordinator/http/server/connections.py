@@ -27,7 +27,6 @@ from aiohttp.http_parser import HttpRequestParser
 
 from holdfast_coordinator.http.server import plaintext_rejection
 from holdfast_coordinator.http.server.direct import HEADS_BEGIN
-from holdfast_coordinator.http.stream.arrivals import Arrivals
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -127,7 +126,6 @@ _PRIVATE_PARTS: Final = (
     "_force_close",
     "_handler_waiter",
     "_keepalive_handle",
-    "_message_tail",
     "_messages",
     "_next_keepalive_close_time",
     "_parser",
@@ -156,8 +154,6 @@ class Connection(web.RequestHandler, Guest):
     head_seconds_max: float
     direct: Direct | None = None
     """Only if `can_answer_directly`."""
-    arrivals: Arrivals | None = None
-    """Of a WebSocket, if there is `direct`."""
     _call: DirectCall | None = None
     """The request in progress, if `direct` has it. The task of this connection waits meanwhile, as between two requests."""
     _held = b""
@@ -173,18 +169,7 @@ class Connection(web.RequestHandler, Guest):
         super().connection_made(transport)
         self._expect_head()
 
-    def set_parser(self, parser: Any, data_received_cb: Callable[[], None] | None = None) -> None:
-        """From now on this is a WebSocket."""
-        if self.direct is not None:
-            self.arrivals = Arrivals(data_received_cb, self._loop.time)
-            self.arrivals.follow(self._message_tail)
-        super().set_parser(parser, data_received_cb)
-
     def data_received(self, data: bytes) -> None:
-        if self.arrivals is not None:
-            if not self.arrivals.take(data):
-                super().data_received(data)
-            return
         if data and (self._held or self._call is not None):
             # What comes before the response to one request is looked at after it.
             self._held += data

@@ -32,12 +32,9 @@ from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import identity_of
 from holdfast_coordinator.http.auth.ownership import session_in_table
 from holdfast_coordinator.http.auth.rights import authorize, may_always, readable
-from holdfast_coordinator.http.server.connections import Connection as HttpConnection
 from holdfast_coordinator.http.server.rate_limits import ask_rates
 from holdfast_coordinator.http.stream import frames
-from holdfast_coordinator.http.stream.arrivals import SMALL_FRAME_BYTES, Arrivals
 from holdfast_coordinator.http.stream.watch import Watch
-from holdfast_coordinator.node.applied_table import HalfApplied
 from holdfast_coordinator.node.types import Submission
 
 if TYPE_CHECKING:
@@ -51,6 +48,9 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.server.rate_limits import Rates
     from holdfast_coordinator.http.stream.watchers import Watchers
     from holdfast_coordinator.node.types import Unknown
+
+SMALL_FRAME_BYTES: Final = 4 * 1024
+"""Largest frame that is processed without waiting for a time slice: about 50 operations, or 0.3 ms."""
 
 RESUME_SECONDS: Final = 2.0
 """Longer than a client takes to connect to another node and ask again, shorter than anybody's lease is likely to be."""
@@ -123,10 +123,6 @@ class Connection:
         transport = request.transport
         assert transport is not None  # noqa: S101 - `prepare` has written to it
         self._transport = transport
-        protocol = request.protocol
-        known = protocol.arrivals if isinstance(protocol, HttpConnection) else None
-        self._arrivals = Arrivals() if known is None else known
-        """If it is nobody else's, aiohttp reads every frame."""
         self._loop = asyncio.get_running_loop()
         self._has_rates = bool(shared.rates)
         self._open: set[_Call] = set()
@@ -154,9 +150,7 @@ class Connection:
         self.flush()
         socket, protocol = self._socket, self._request.protocol
         while True:
-            self._arrivals.taker = self._take_at_once
             message = await socket.receive()
-            self._arrivals.taker = None
             if message.type is WSMsgType.BINARY:
                 if len(message.data) > SMALL_FRAME_BYTES:
                     is_taken = await self._shared.calls.look(partial(self._take, message.data))
@@ -172,17 +166,6 @@ class Connection:
                 return
             if protocol.writing_paused and not await self.taken():
                 return
-
-    def _take_at_once(self, data: bytes) -> bool:
-        """A frame in the turn of the loop in which it arrived. False: `run` has to take it."""
-        if self._request.protocol.writing_paused:
-            return False
-        try:
-            machine = self._shared.calls.node.machine
-        except HalfApplied:
-            return False
-        self._take(data, machine)
-        return True
 
     async def taken(self) -> bool:
         """Whether the client took, in time, what is on its way to it; else it is cut off. Meanwhile nothing is read from it."""
@@ -407,7 +390,6 @@ class Connection:
     async def go_away(self) -> None:
         """The node stops. What is answered until then has been sent."""
         self.flush()
-        self._arrivals.taker = None
         await self._socket.close(code=stream_wire.CLOSE_GOING_AWAY, message=b"the node is stopping")
 
     def _close(self, code: int, why: bytes) -> None:
@@ -418,7 +400,6 @@ class Connection:
 
     def end(self) -> None:
         """The connection is gone. Its waiters may be asked for again, here or elsewhere, and keep their places until then."""
-        self._arrivals.taker = None
         if self.succeeded:
             self._tell_successes()
         self._is_ended = True
