@@ -30,13 +30,13 @@ PREFIXES_MAX: Final = 64
 DIGESTS_MAX: Final = 4
 """Of one identity: the old credential and the new one while they are changed, and as many again for a mistake."""
 
-NAMES_MAX: Final = 16
+CERTIFICATE_NAMES_MAX: Final = 16
 """Certificate names of one identity."""
 
-_INDEX_BYTES: Final = 8
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_DIGEST_PREFIX_BYTES: Final = 8
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
-_DIGEST = re.compile(r"[0-9a-fA-F]{64}")
+_DIGEST_PATTERN = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class Right(StrEnum):
@@ -109,7 +109,7 @@ class Access:
         # How long this takes may tell the first bytes of a digest that is here. They are no help: a credential with a digest
         # that begins like that is as hard to guess as it was, and the digest is compared as a whole in constant time.
         found = None
-        for known, identity in self.by_digest.get(digest[:_INDEX_BYTES], ()):
+        for known, identity in self.by_digest.get(digest[:_DIGEST_PREFIX_BYTES], ()):
             if hmac.compare_digest(known, digest):
                 found = identity
         return found
@@ -143,27 +143,29 @@ class AccessFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     metrics_open: bool = False
 
 
-def checked(written: AccessFile, *, by_certificate: bool) -> Access:
+def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
     """`by_certificate`: callers are asked for certificates at all. Raises `AccessError`."""
-    if not written.identities:
+    if not configured.identities:
         raise AccessError(
             ".identities", "is empty: nobody could call; leave access out, or add an identity"
         )
-    if len(written.identities) > IDENTITIES_MAX:
+    if len(configured.identities) > IDENTITIES_MAX:
         raise AccessError(".identities", f"has more than {IDENTITIES_MAX}")
     identities: list[Identity] = []
     names: set[str] = set()
     digests: dict[bytes, Identity] = {}
     certificates: dict[str, Identity] = {}
-    for number, each in enumerate(written.identities):
+    for number, each in enumerate(configured.identities):
         where = f".identities[{number}]"
-        identity = _identity(where, each)
+        identity = _parse_identity(where, each)
         if each.name in names:
             raise AccessError(f"{where}.name", f"{each.name!r} is there already")
         names.add(each.name)
         identities.append(identity)
         _add_digests(f"{where}.bearer_sha256", each.bearer_sha256, identity, digests)
-        _add_names(f"{where}.certificate_names", each.certificate_names, identity, certificates)
+        _add_certificate_names(
+            f"{where}.certificate_names", each.certificate_names, identity, certificates
+        )
         if each.certificate_names and not by_certificate:
             detail = (
                 "are of no use without http_tls and its ca: no caller is asked for a certificate"
@@ -174,19 +176,22 @@ def checked(written: AccessFile, *, by_certificate: bool) -> Access:
             raise AccessError(where, f"{each.name!r} {detail}")
     index: dict[bytes, tuple[tuple[bytes, Identity], ...]] = {}
     for digest, identity in digests.items():
-        index[digest[:_INDEX_BYTES]] = (*index.get(digest[:_INDEX_BYTES], ()), (digest, identity))
-    return Access(tuple(identities), written.metrics_open, index, certificates)
+        index[digest[:_DIGEST_PREFIX_BYTES]] = (
+            *index.get(digest[:_DIGEST_PREFIX_BYTES], ()),
+            (digest, identity),
+        )
+    return Access(tuple(identities), configured.metrics_open, index, certificates)
 
 
-def _identity(where: str, written: IdentityFile) -> Identity:
-    if not _NAME.fullmatch(written.name):
-        raise AccessError(f"{where}.name", f"{written.name!r} is not a name: {_NAME_RULE}")
+def _parse_identity(where: str, configured: IdentityFile) -> Identity:
+    if not _NAME_PATTERN.fullmatch(configured.name):
+        raise AccessError(f"{where}.name", f"{configured.name!r} is not a name: {_NAME_RULE}")
     granted: dict[Right, set[str]] = {}
-    for number, grant in enumerate(written.may):
+    for number, grant in enumerate(configured.may):
         here = f"{where}.may[{number}]"
         if not grant.rights:
             raise AccessError(f"{here}.rights", f"is empty; it may hold {', '.join(Right)}")
-        prefixes = _prefixes(here, grant)
+        prefixes = _parse_prefixes(here, grant)
         for name in grant.rights:
             if name not in list(Right):
                 raise AccessError(f"{here}.rights", f"{name!r} is none of {', '.join(Right)}")
@@ -195,14 +200,14 @@ def _identity(where: str, written: IdentityFile) -> Identity:
                 detail = "admin is about the cluster, not about keys: grant it in an entry of its own, without prefixes"
                 raise AccessError(f"{here}.prefixes", detail)
             granted.setdefault(right, set()).update(prefixes)
-    rights = {right: _shortest(prefixes) for right, prefixes in granted.items()}
+    rights = {right: _drop_covered_prefixes(prefixes) for right, prefixes in granted.items()}
     for right, shortest in rights.items():
         if len(shortest) > PREFIXES_MAX:
             raise AccessError(f"{where}.may", f"{right} has more than {PREFIXES_MAX} prefixes")
-    return Identity(written.name, rights)
+    return Identity(configured.name, rights)
 
 
-def _prefixes(where: str, grant: GrantFile) -> list[str]:
+def _parse_prefixes(where: str, grant: GrantFile) -> list[str]:
     """No `prefixes`: every key. An empty list or text is a mistake rather than that."""
     if grant.prefixes is None:
         return [""]
@@ -215,7 +220,7 @@ def _prefixes(where: str, grant: GrantFile) -> list[str]:
     return grant.prefixes
 
 
-def _shortest(prefixes: Iterable[str]) -> tuple[str, ...]:
+def _drop_covered_prefixes(prefixes: Iterable[str]) -> tuple[str, ...]:
     """Without those that another one holds."""
     kept: list[str] = []
     for prefix in sorted(prefixes):
@@ -225,12 +230,12 @@ def _shortest(prefixes: Iterable[str]) -> tuple[str, ...]:
 
 
 def _add_digests(
-    where: str, written: list[str], identity: Identity, digests: dict[bytes, Identity]
+    where: str, configured: list[str], identity: Identity, digests: dict[bytes, Identity]
 ) -> None:
-    if len(written) > DIGESTS_MAX:
+    if len(configured) > DIGESTS_MAX:
         raise AccessError(where, f"has more than {DIGESTS_MAX}")
-    for text in map(str.strip, written):
-        if not _DIGEST.fullmatch(text):
+    for text in map(str.strip, configured):
+        if not _DIGEST_PATTERN.fullmatch(text):
             # What stands there may be the credential itself, by mistake: it is not shown.
             detail = "has something that is not a SHA-256 digest of 64 hexadecimal digits (holdfast credential new prints one)"
             raise AccessError(where, detail)
@@ -238,12 +243,12 @@ def _add_digests(
             raise AccessError(where, "has the credential of another identity")
 
 
-def _add_names(
-    where: str, written: list[str], identity: Identity, certificates: dict[str, Identity]
+def _add_certificate_names(
+    where: str, configured: list[str], identity: Identity, certificates: dict[str, Identity]
 ) -> None:
-    if len(written) > NAMES_MAX:
-        raise AccessError(where, f"has more than {NAMES_MAX}")
-    for text in written:
+    if len(configured) > CERTIFICATE_NAMES_MAX:
+        raise AccessError(where, f"has more than {CERTIFICATE_NAMES_MAX}")
+    for text in configured:
         name = text if "://" in text else text.lower()
         if not name or "*" in name:
             raise AccessError(

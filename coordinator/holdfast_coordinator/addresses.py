@@ -22,7 +22,7 @@ from holdfast_coordinator.node.types import AdminRefused, Moved
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-MUST_STAY: Final = ("cluster", "incarnation", "machine_limits", "secret", "data_dir")
+NON_RELOADABLE_SETTINGS: Final = ("cluster", "incarnation", "machine_limits", "secret", "data_dir")
 """What makes a node another node, or a replica that decides differently. Other settings are taken at the next start."""
 
 
@@ -43,19 +43,19 @@ class AddressFile:
             new = load(self._config.file, self._environ)
         except ConfigError as error:
             raise AdminRefused("conflict", str(error)) from error
-        moved = changes(self._config, new, self._name, connected)
+        moved = find_address_changes(self._config, new, self._name, connected)
         # The rest of the file is for the next start: a running node does not change it.
         self._config = dataclasses.replace(self._config, nodes=new.nodes, epoch=new.epoch)
         return moved
 
 
-def changes(
+def find_address_changes(
     old: ClusterConfig, new: ClusterConfig, me: str, connected: frozenset[str]
 ) -> tuple[Moved, ...]:
     """What `new` says differently of the other nodes. Raises `AdminRefused` if it may not be taken over."""
-    for name in MUST_STAY:
+    for name in NON_RELOADABLE_SETTINGS:
         if getattr(old, name) != getattr(new, name):
-            raise _refused(new, f"{name} has changed, which needs a restart of the node")
+            raise _conflict_error(new, f"{name} has changed, which needs a restart of the node")
     before = {node.name: node for node in old.nodes}
     after = {node.name: node for node in new.nodes}
     moved = [name for name in after if name in before and before[name] != after[name]]
@@ -67,16 +67,18 @@ def changes(
             f"epoch is {new.epoch} there, and {old.epoch} here; a change of addresses raises it by one, "
             "and a node that has missed one is restarted"
         )
-        raise _refused(new, detail)
+        raise _conflict_error(new, detail)
     if len(moved) > 1:
-        raise _refused(
+        raise _conflict_error(
             new, f"the addresses of {' and '.join(moved)} have changed; change one node at a time"
         )
     if me in moved:
-        raise _refused(new, "this node's own addresses have changed, which needs a restart of it")
+        raise _conflict_error(
+            new, "this node's own addresses have changed, which needs a restart of it"
+        )
     for name in moved:
         if name in connected:
-            raise _refused(new, f"{name} is connected at its old address; stop it first")
+            raise _conflict_error(new, f"{name} is connected at its old address; stop it first")
     return tuple(
         Moved(name, new.http_url(after[name]), str(raft), (raft.host, raft.port))
         for name in (*moved, *others)
@@ -84,5 +86,5 @@ def changes(
     )
 
 
-def _refused(new: ClusterConfig, detail: str) -> AdminRefused:
+def _conflict_error(new: ClusterConfig, detail: str) -> AdminRefused:
     return AdminRefused("conflict", f"{new.file}: {detail}")

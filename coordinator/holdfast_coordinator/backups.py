@@ -33,13 +33,13 @@ from holdfast_coordinator.raft.membership.configuration import unwrap
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import seeding
 
-ANSWER_SECONDS: Final = 1.0
+PROBE_TIMEOUT_SECONDS: Final = 1.0
 """What a node gets to accept a connection, before it is taken for stopped."""
 
-_UNBOUNDED: Final[dict[str, Any]] = {
+_MAXIMUM_LIMIT_VALUES: Final[dict[str, Any]] = {
     each.name: wire.INTEGER_MAX for each in dataclasses.fields(Limits) if type(each.default) is int
 }
-NO_LIMITS: Final = Limits(**_UNBOUNDED)
+NO_LIMITS: Final = Limits(**_MAXIMUM_LIMIT_VALUES)
 """For looking at a state without knowing the limits under which it came about."""
 
 
@@ -48,7 +48,7 @@ class BackupError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoreResult:
     """What was written. Equal on all machines that gave the same restore."""
 
     cluster: str
@@ -62,10 +62,10 @@ class Restored:
     directories: dict[str, str]
 
 
-def inspect(path: Path) -> dict[str, Any]:
+def inspect_backup(path: Path) -> dict[str, Any]:
     """What a backup says and holds, after a check of every byte and of the state itself. Raises BackupError."""
-    header, payload = _read(path)
-    machine = _machine(path, payload, NO_LIMITS)
+    header, payload = _read_backup(path)
+    machine = _load_state_machine(path, payload, NO_LIMITS)
     return {
         "cluster": header.cluster,
         "index": header.info.index,
@@ -85,21 +85,23 @@ def restore(
     *,
     keep_holds: bool,
     data_dir: Path | None = None,
-) -> Restored:
+) -> RestoreResult:
     """Write the data directories of `nodes` (none: of every node in `config`); `data_dir` replaces the one of the configuration.
     Raises BackupError, and ConfigError for a node that is not there."""
-    header, payload = _read(path)
-    _machine(path, payload, NO_LIMITS)
-    machine = _machine(path, payload, config.machine_limits)
+    header, payload = _read_backup(path)
+    _load_state_machine(path, payload, NO_LIMITS)
+    machine = _load_state_machine(path, payload, config.machine_limits)
     _check_incarnation(path, config, machine)
     begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
-    _check(path, machine)
-    return _write(config, nodes, data_dir, machine, header.info.index, header.info.term)
+    _check_state(path, machine)
+    return _write_data_directories(
+        config, nodes, data_dir, machine, header.info.index, header.info.term
+    )
 
 
-def begin_without_backup(
+def restore_without_backup(
     config: ClusterConfig, nodes: tuple[str, ...], *, data_dir: Path | None = None
-) -> Restored:
+) -> RestoreResult:
     """The same without a state: no locks are held, and tokens continue above all previous incarnations."""
     if config.incarnation == 0:
         raise BackupError(
@@ -108,17 +110,17 @@ def begin_without_backup(
         )
     machine = Machine(config.machine_limits)
     begin_incarnation(machine, config.incarnation, keep_holds=False)
-    return _write(config, nodes, data_dir, machine, 1, 1)
+    return _write_data_directories(config, nodes, data_dir, machine, 1, 1)
 
 
-def _write(
+def _write_data_directories(
     config: ClusterConfig,
     nodes: tuple[str, ...],
     data_dir: Path | None,
     machine: Machine,
     index: int,
     term: int,
-) -> Restored:
+) -> RestoreResult:
     wanted = [config.node(name) for name in nodes] or list(config.nodes)
     directories = {
         node.name: node.data_dir if data_dir is None else data_dir / node.name for node in wanted
@@ -129,9 +131,9 @@ def _write(
     except EngineFailure as failure:
         raise BackupError(str(failure)) from failure
     for where in directories.values():
-        _give_to_the_node(where)
+        _chown_like_parent(where)
     counts = machine.counts()
-    return Restored(
+    return RestoreResult(
         seed.cluster,
         info.index,
         info.term,
@@ -143,7 +145,7 @@ def _write(
     )
 
 
-def _give_to_the_node(directory: Path) -> None:
+def _chown_like_parent(directory: Path) -> None:
     """Root restores for a node that runs as another user: the folder above belongs to that one. systemd changes no owner below a
     folder whose own is right."""
     above = directory.parent.stat()
@@ -152,21 +154,21 @@ def _give_to_the_node(directory: Path) -> None:
             os.chown(path, above.st_uid, above.st_gid)
 
 
-def answering(config: ClusterConfig) -> list[str]:
+def find_listening_addresses(config: ClusterConfig) -> list[str]:
     """The addresses of `config` that accept connections: a node there should have been stopped."""
     addresses = [address for node in config.nodes for address in (node.raft, node.http)]
-    return [str(each) for each in addresses if _accepts(each.host, each.port)]
+    return [str(each) for each in addresses if _is_listening(each.host, each.port)]
 
 
-def _accepts(host: str, port: int) -> bool:
+def _is_listening(host: str, port: int) -> bool:
     try:
-        with socket.create_connection((host, port), timeout=ANSWER_SECONDS):
+        with socket.create_connection((host, port), timeout=PROBE_TIMEOUT_SECONDS):
             return True
     except OSError:
         return False
 
 
-def _read(path: Path) -> tuple[snapshots.Header, bytes]:
+def _read_backup(path: Path) -> tuple[snapshots.Header, bytes]:
     """Who belonged to the old cluster does not matter: cluster.yml names the founders of the next one."""
     try:
         header, payload = snapshots.inspect(path)
@@ -175,16 +177,16 @@ def _read(path: Path) -> tuple[snapshots.Header, bytes]:
         raise BackupError(f"{path}: {error}") from error
 
 
-def _machine(path: Path, payload: bytes, limits: Limits) -> Machine:
+def _load_state_machine(path: Path, payload: bytes, limits: Limits) -> Machine:
     try:
         machine = Machine.restore(payload, limits)
     except SnapshotUnreadable as error:
         raise BackupError(f"{path}: {error}") from error
-    _check(path, machine)
+    _check_state(path, machine)
     return machine
 
 
-def _check(path: Path, machine: Machine) -> None:
+def _check_state(path: Path, machine: Machine) -> None:
     try:
         check_invariants(machine)
     except InvariantViolation as violation:

@@ -18,16 +18,16 @@ def is_new_cluster(config: ClusterConfig) -> bool:
     return not any(is_founded(node.data_dir) for node in config.nodes)
 
 
-def why_stuck(config: ClusterConfig) -> str | None:
+def find_startup_deadlock(config: ClusterConfig) -> str | None:
     """Why a start of all nodes would wait for ever: some directories wait to be admitted by a cluster, and none belongs to one."""
     directories = [node.data_dir for node in config.nodes]
-    waiting = [each for each in directories if is_waiting(each)]
+    waiting = [each for each in directories if is_awaiting_admission(each)]
     if not waiting or any(is_founded(each) and each not in waiting for each in directories):
         return None
-    return f"no node here belongs to a cluster. {how_to_found(*waiting)}"
+    return f"no node here belongs to a cluster. {format_bootstrap_advice(*waiting)}"
 
 
-def is_waiting(directory: Path) -> bool:
+def is_awaiting_admission(directory: Path) -> bool:
     """Whether it was begun without `--bootstrap`, and no cluster has admitted it."""
     try:
         line = (directory / PEERS_NAME).read_bytes().rpartition(b" ")[0]
@@ -37,7 +37,7 @@ def is_waiting(directory: Path) -> bool:
         return False  # it is not there, or the node itself says what is wrong with it
 
 
-def how_to_found(*directories: Path) -> str:
+def format_bootstrap_advice(*directories: Path) -> str:
     """What to do about directories that wait although there is no cluster."""
     names = ", ".join(map(str, directories))
     return (
@@ -46,7 +46,7 @@ def how_to_found(*directories: Path) -> str:
     )
 
 
-def why_not_founded(config: ClusterConfig, node: str) -> str | None:
+def find_bootstrap_error(config: ClusterConfig, node: str) -> str | None:
     """Why `--bootstrap` may not begin a cluster here: its tokens would be those of incarnations before. None: it may, or it has no
     effect, because the directory is in use."""
     if config.incarnation == 0 or (config.node(node).data_dir / PEERS_NAME).exists():

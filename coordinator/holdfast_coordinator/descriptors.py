@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 RESERVED: Final = 256
 """For the journal, snapshots, up to nine peers with a connection each way, what is connecting, and the interpreter."""
 
-FEW: Final = 2_000
+LOW_CONNECTION_LIMIT: Final = 2_000
 """Connections: less than two clients at their own limit. A node with so few logs a warning."""
 
-ASKED_FOR_MAX: Final = 1 << 20
+REQUESTED_DESCRIPTORS_MAX: Final = 1 << 20
 """Where no bound is set: more than `connections_max` is ever likely to be."""
 
 
@@ -31,8 +31,8 @@ def raise_limit() -> int:
     `kern.maxfilesperproc` says): so less and less is asked for, until it is taken."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return ASKED_FOR_MAX
-    wanted = ASKED_FOR_MAX if hard == resource.RLIM_INFINITY else hard
+        return REQUESTED_DESCRIPTORS_MAX
+    wanted = REQUESTED_DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else hard
     while wanted > soft:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

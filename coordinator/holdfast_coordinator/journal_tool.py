@@ -28,34 +28,36 @@ from holdfast_coordinator.raft.storage.verification import inspect
 SESSION_CHARS_SHOWN = 6
 
 
-class Damaged(ValueError):
+class CorruptJournalError(ValueError):
     """The journal cannot be read; the text is the sentence with which a node would refuse to start."""
 
 
 def verify(path: Path) -> dict[str, Any]:
-    """What the journal in data directory `path` holds. Raises `Damaged`."""
+    """What the journal in data directory `path` holds. Raises `CorruptJournalError`."""
     try:
         found = inspect(path)
     except EngineFailure as failure:
-        raise Damaged(str(failure)) from failure
+        raise CorruptJournalError(str(failure)) from failure
     fields = dataclasses.asdict(dataclasses.replace(found, entries=()))
     del fields["entries"]
-    unreadable = [entry[1] for entry in found.entries if _describe(entry)["type"] == "unknown"]
+    unreadable = [
+        entry[1] for entry in found.entries if _describe_entry(entry)["type"] == "unknown"
+    ]
     return fields | {"entries": len(found.entries), "unreadable_entries": unreadable}
 
 
 def dump(path: Path, first: int | None = None, last: int | None = None) -> Iterator[dict[str, Any]]:
-    """The entries from index `first` to `last`, both included, in order. Raises `Damaged` before the first one."""
+    """The entries from index `first` to `last`, both included, in order. Raises `CorruptJournalError` before the first one."""
     try:
         entries = inspect(path).entries
     except EngineFailure as failure:
-        raise Damaged(str(failure)) from failure
+        raise CorruptJournalError(str(failure)) from failure
     for entry in entries:
         if (first is None or entry[1] >= first) and (last is None or entry[1] <= last):
-            yield _describe(entry)
+            yield _describe_entry(entry)
 
 
-def _describe(entry: tuple[bytes, int, int]) -> dict[str, Any]:
+def _describe_entry(entry: tuple[bytes, int, int]) -> dict[str, Any]:
     command, index, term = entry
     described: dict[str, Any] = {"index": index, "term": term, "bytes": len(command)}
     if command == ENTRY_NO_OP:
@@ -73,7 +75,7 @@ def _describe(entry: tuple[bytes, int, int]) -> dict[str, Any]:
         {
             "origin": f"{origin.node}/{origin.boot}/{origin.sequence}",
             "operation": type(operation).__name__,
-            **_fields(operation),
+            **_describe_operation_fields(operation),
         }
         for origin, operation in batch.operations
     ]
@@ -84,7 +86,7 @@ def _describe(entry: tuple[bytes, int, int]) -> dict[str, Any]:
     }
 
 
-def _fields(operation: Any) -> dict[str, Any]:
+def _describe_operation_fields(operation: Any) -> dict[str, Any]:
     fields = {
         name: value
         for name in operation.__struct_fields__

@@ -28,7 +28,7 @@ READY_WITHIN_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.05
 STOP_WITHIN_SECONDS: Final = 10.0
 PORTS: Final = range(20_000, 32_000)
-PORTS_OF_A_PROCESS: Final = 400
+PORTS_PER_PROCESS: Final = 400
 """Enough for a minute of tests; and thirty processes can draw at the same time."""
 
 
@@ -66,7 +66,7 @@ class LocalCluster:
 
     async def __aenter__(self) -> Self:
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.config_path.write_text(self._config())
+        self.config_path.write_text(self._render_config())
         self._before_start(self.config_path)
         try:
             await self._start(self.names, "--bootstrap")
@@ -179,7 +179,7 @@ class LocalCluster:
         async with aiohttp.ClientSession(timeout=timeout, connector=connector) as http:
             for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
                 if process.returncode is not None:
-                    raise LocalClusterError(f"node {name} ended: {self._last_words(name)}")
+                    raise LocalClusterError(f"node {name} ended: {self._read_log_tail(name)}")
                 try:
                     async with http.get(f"{self.url(name)}/readyz") as response:
                         if response.status == 200:
@@ -187,9 +187,9 @@ class LocalCluster:
                 except (aiohttp.ClientError, TimeoutError):
                     pass  # not listening yet: that is what this loop waits for
                 await asyncio.sleep(POLL_SECONDS)
-        raise LocalClusterError(f"node {name} is not ready: {self._last_words(name)}")
+        raise LocalClusterError(f"node {name} is not ready: {self._read_log_tail(name)}")
 
-    def _config(self) -> str:
+    def _render_config(self) -> str:
         lines = [f"cluster: local-{os.urandom(4).hex()}", "data_dir: ./data", "nodes:"]
         lines += [
             f"  - {{name: {name}, http: '{self._http[name]}', raft: '{self._raft[name]}'{self._redis_setting(name)}}}"
@@ -219,16 +219,16 @@ class LocalCluster:
                 start_new_session=True,  # Ctrl-C goes to the owner of the cluster, which then ends it
             )
 
-    def _last_words(self, name: str) -> str:
+    def _read_log_tail(self, name: str) -> str:
         text = (self.directory / f"{name}.log").read_text(errors="replace").strip()
         return text[-500:] or "(it wrote nothing)"
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that are free now and are drawn by no other process (see `_own_ports`), all different, and out of reach of
+    """Ports of loopback that are free now and are drawn by no other process (see `_candidate_ports`), all different, and out of reach of
     outgoing connections: the system gives those ports from 32768 on, also the one of a node that is down for the moment."""
     found: list[int] = []
-    for port in _own_ports():
+    for port in _candidate_ports():
         if len(found) == count:
             break
         with socket.socket() as one, contextlib.suppress(OSError):
@@ -237,27 +237,27 @@ def free_ports(count: int) -> list[int]:
     return found
 
 
-_own: dict[int, Iterator[int]] = {}
+_port_cycles_by_pid: dict[int, Iterator[int]] = {}
 """By process id, because a forked child has a copy of it."""
 
 
-def _own_ports() -> Iterable[int]:
+def _candidate_ports() -> Iterable[int]:
     """Between the drawing of a port and the start of its server the port is free, so another process could draw it as well.
     Therefore each process has a block of its own. It binds the first port of the block for UDP, and the system releases that when
     the process ends. The ports of a block come in turn, so that the port of a stopped node is not drawn again at once."""
-    if os.getpid() not in _own:
-        block = _take_block()
+    if os.getpid() not in _port_cycles_by_pid:
+        block = _reserve_port_block()
         if block is None:  # more processes than blocks
             return random.SystemRandom().sample(PORTS, len(PORTS))
-        _own[os.getpid()] = itertools.cycle(block)
-    return itertools.islice(_own[os.getpid()], PORTS_OF_A_PROCESS)
+        _port_cycles_by_pid[os.getpid()] = itertools.cycle(block)
+    return itertools.islice(_port_cycles_by_pid[os.getpid()], PORTS_PER_PROCESS)
 
 
-def _take_block() -> range | None:
-    blocks = range(PORTS.start, PORTS.stop, PORTS_OF_A_PROCESS)
+def _reserve_port_block() -> range | None:
+    blocks = range(PORTS.start, PORTS.stop, PORTS_PER_PROCESS)
     for first in random.SystemRandom().sample(blocks, len(blocks)):
         with socket.socket(type=socket.SOCK_DGRAM) as mark, contextlib.suppress(OSError):
             mark.bind(("127.0.0.1", first))
             mark.detach()  # stays open until the process ends
-            return range(first, first + PORTS_OF_A_PROCESS)
+            return range(first, first + PORTS_PER_PROCESS)
     return None

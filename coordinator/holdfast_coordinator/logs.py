@@ -35,15 +35,15 @@ class LogFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Nothing below it is written. `info`: what happens to the cluster. `warning`: what an operator should know."""
 
 
-def chosen_format(environ: Mapping[str, str], written: Format) -> Format:
+def chosen_format(environ: Mapping[str, str], configured: Format) -> Format:
     """The environment's, if it says one. Raises ValueError for a word that is none."""
-    said = environ.get(ENV_FORMAT)
-    if said is None:
-        return written
+    override = environ.get(ENV_FORMAT)
+    if override is None:
+        return configured
     for word in get_args(Format):
-        if word == said:
-            return cast("Format", said)
-    raise ValueError(f"{ENV_FORMAT} is {said!r}; it may be auto, json or console")
+        if word == override:
+            return cast("Format", override)
+    raise ValueError(f"{ENV_FORMAT} is {override!r}; it may be auto, json or console")
 
 
 def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> None:
@@ -55,7 +55,7 @@ def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> Non
         structlog.stdlib.add_logger_name,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
-        _named(node),
+        _make_node_name_processor(node),
     ]
     structlog.configure(
         processors=[
@@ -67,7 +67,7 @@ def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> Non
         logger_factory=structlog.stdlib.LoggerFactory(),
     )
     last: list[Any] = (
-        [_escaped, structlog.dev.ConsoleRenderer(colors=stream.isatty())]
+        [_escape_values, structlog.dev.ConsoleRenderer(colors=stream.isatty())]
         if as_text
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     )
@@ -86,7 +86,7 @@ def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> Non
         logging.getLogger(ours).setLevel(level)
 
 
-def _named(node: str) -> Any:
+def _make_node_name_processor(node: str) -> Any:
     def add(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
         event.setdefault("node", node)
         return event
@@ -94,13 +94,13 @@ def _named(node: str) -> Any:
     return add
 
 
-def _escaped(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
+def _escape_values(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
     """Reasons and names are what callers wrote, and this is read in a terminal. (JSON escapes by itself.)"""
     return {
-        name: escaped(value) if isinstance(value, str) and name not in _OF_PYTHON else value
+        name: escaped(value) if isinstance(value, str) and name not in _TRACEBACK_FIELDS else value
         for name, value in event.items()
     }
 
 
-_OF_PYTHON: Final = frozenset({"exception", "traceback"})
+_TRACEBACK_FIELDS: Final = frozenset({"exception", "traceback"})
 """Text of several lines, in which no caller's text is."""

@@ -21,11 +21,11 @@ async def only_here(node: NodeConfig) -> list[Address]:
     return [
         address
         for address in (node.http, node.raft, node.redis)
-        if address is not None and not address.is_loopback and await _is_loopback(address)
+        if address is not None and not address.is_loopback and await _resolves_to_loopback(address)
     ]
 
 
-async def _is_loopback(address: Address) -> bool:
+async def _resolves_to_loopback(address: Address) -> bool:
     loop = asyncio.get_running_loop()
     try:
         known = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)

@@ -20,7 +20,11 @@ from holdfast.table.levels import HIGHEST
 from holdfast.table.limits import digest
 from holdfast_coordinator import descriptors, logs
 from holdfast_coordinator.addresses import AddressFile
-from holdfast_coordinator.bootstrap_check import how_to_found, is_waiting, why_not_founded
+from holdfast_coordinator.bootstrap_check import (
+    find_bootstrap_error,
+    format_bootstrap_advice,
+    is_awaiting_admission,
+)
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpFailure, HttpServer, Metrics, start_http
@@ -45,7 +49,7 @@ LEADERSHIP_TRANSFER_SECONDS = 1.0
 """A leader that is asked to stop transfers its leadership. If that takes longer, it stops anyway, and the others elect a
 leader."""
 
-DRIVER_SILENT_SECONDS_MAX = 10.0
+ENGINE_STALL_SECONDS_MAX = 10.0
 """A driver that makes no round for so long hangs: even a state that is taken over comes in pieces of milliseconds."""
 
 EXIT_OK = 0
@@ -67,21 +71,23 @@ def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
 async def _serve(
     config: ClusterConfig, name: str, manager: ServiceManager, *, bootstrap: bool
 ) -> int:
-    if bootstrap and (why_not := why_not_founded(config, name)):
+    if bootstrap and (why_not := find_bootstrap_error(config, name)):
         sys.stderr.write(f"holdfast: node {name} cannot start: {why_not}\n")
         return EXIT_CONFIGURATION
-    if bootstrap and is_waiting(data_dir := config.node(name).data_dir):
-        log.warning("bootstrap_has_no_effect", node=name, reason=how_to_found(data_dir))
+    if bootstrap and is_awaiting_admission(data_dir := config.node(name).data_dir):
+        log.warning("bootstrap_has_no_effect", node=name, reason=format_bootstrap_advice(data_dir))
     stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, _ask_to_stop, stop, number.name)
+        asyncio.get_running_loop().add_signal_handler(number, _request_stop, stop, number.name)
     address = config.node(name).http
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
-    node, engine = build(config, name, bootstrap=bootstrap)
+    node, engine = build_node(config, name, bootstrap=bootstrap)
     node.apply_observer = metrics.observe_apply
     limits = descriptors.within(config.http_limits, descriptors.raise_limit())
-    if limits.connections_max < min(descriptors.FEW, config.http_limits.connections_max):
+    if limits.connections_max < min(
+        descriptors.LOW_CONNECTION_LIMIT, config.http_limits.connections_max
+    ):
         log.warning("few_descriptors", node=name, connections_max=limits.connections_max)
     try:
         tls = config.http_tls
@@ -165,11 +171,11 @@ def is_alive(node: Node, engine: Engine) -> bool:
     return (
         not engine.failed.done()
         and node.keeps_house
-        and engine.silent_seconds <= DRIVER_SILENT_SECONDS_MAX
+        and engine.silent_seconds <= ENGINE_STALL_SECONDS_MAX
     )
 
 
-def build(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> tuple[Node, Engine]:
+def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> tuple[Node, Engine]:
     """The node `name` of `config` on its real engine and clock; nothing is started."""
     secret = config.secret.reveal()
     highest = config.format_level_max
@@ -233,6 +239,6 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-def _ask_to_stop(stop: asyncio.Future[str], signal_name: str) -> None:
+def _request_stop(stop: asyncio.Future[str], signal_name: str) -> None:
     if not stop.done():
         stop.set_result(signal_name)

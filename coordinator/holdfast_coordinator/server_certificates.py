@@ -43,13 +43,13 @@ def load(files: ServerFiles) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_REQUIRED if files.demands else ssl.CERT_OPTIONAL
     add_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text)
     load_chain(context, files.certificate, files.key)
-    _try_out(files, text)
+    _test_handshake(files, text)
     return context
 
 
 def server_names(files: ServerFiles) -> frozenset[str]:
     """DNS names and IP addresses for which callers accept the certificate. Raises `CertificateError`."""
-    return _try_out(files, read_pem("certificate", files.certificate))
+    return _test_handshake(files, read_pem("certificate", files.certificate))
 
 
 def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) -> list[str]:
@@ -77,7 +77,7 @@ class ServerCertificate(Reread[ssl.SSLContext]):
         super().__init__(files.paths, lambda: load(files), f"node {node}, for HTTP,")
 
 
-def _try_out(files: ServerFiles, text: str) -> frozenset[str]:
+def _test_handshake(files: ServerFiles, text: str) -> frozenset[str]:
     """Do a handshake with a test client that trusts exactly this certificate: it checks the dates and the use, not the
     signature."""
     acceptor_context, dialer_context = (ssl.SSLContext(side) for side in SIDES)

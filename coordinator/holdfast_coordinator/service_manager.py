@@ -49,9 +49,9 @@ class ServiceManager:
     def ready(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
         """The node serves. From now on the watchdog gets its messages while `is_alive`, and each change of `status` is
         reported."""
-        self._status = _line(status())
+        self._status = _to_status_line(status())
         self._send(f"READY=1\nSTATUS={self._status}")
-        self._beat(is_alive, status)
+        self._send_heartbeat(is_alive, status)
 
     def stopping(self) -> None:
         """The node ends, because it was asked to or had to."""
@@ -60,20 +60,20 @@ class ServiceManager:
             self._timer = None
         self._send("STOPPING=1\nSTATUS=stopping")
 
-    def _beat(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
+    def _send_heartbeat(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
         if self._address is None:
             return
         words = []
         if self.ping_seconds is not None and is_alive():
             words.append("WATCHDOG=1")
-        if (now := _line(status())) != self._status:
+        if (now := _to_status_line(status())) != self._status:
             self._status = now
             words.append(f"STATUS={now}")
         if words:
             self._send("\n".join(words))
         delay = self.ping_seconds or STATUS_SECONDS
         self._timer = asyncio.get_running_loop().call_later(
-            min(delay, STATUS_SECONDS), self._beat, is_alive, status
+            min(delay, STATUS_SECONDS), self._send_heartbeat, is_alive, status
         )
 
     def _send(self, words: str) -> None:
@@ -89,5 +89,5 @@ class ServiceManager:
                 sender.send(words.encode())
 
 
-def _line(status: str) -> str:
+def _to_status_line(status: str) -> str:
     return status.replace("\n", " ")[:STATUS_CHARS_MAX]

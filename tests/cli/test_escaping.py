@@ -10,10 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.cli import doctor, locking
-from holdfast.cli.common import print_json, say, tell
+from holdfast.cli import lock_runner
+from holdfast.cli.commands import doctor
 from holdfast.cli.diagnosis import Finding
-from holdfast.cli.sentences import lock_lines
+from holdfast.cli.formatting import format_lock
+from holdfast.cli.output import print_json, print_line, print_notice
 from holdfast.reading.escaping import escaped, escaped_json
 from holdfast.results.locks import lock_of
 from holdfast_coordinator import logs
@@ -38,11 +39,11 @@ def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) 
     """A lock whose owner, context and checkpoint would clear the screen; and the same as JSON."""
     holder = {"token": 1, "session_ref": "r", "owner": EVIL, "context": EVIL, "mode": "exclusive"}
     raw = {"key": "k", "holders": [holder], "checkpoint": {"token": 1, "value": EVIL}}
-    lines = list(lock_lines(lock_of(raw)))
+    lines = list(format_lock(lock_of(raw)))
     for line in lines:
-        tell(line)
+        print_line(line)
     print_json(raw)
-    say(EVIL)
+    print_notice(EVIL)
     told = capsys.readouterr()
     assert all(line.isprintable() for line in (told.out + told.err).split("\n"))
     assert len(told.out.splitlines()) == len(lines) + 1
@@ -52,7 +53,9 @@ def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) 
 def test_the_holder_that_lock_names_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
     """`holdfast lock -n` tells who holds the key; a checkpoint or a result is told in the same way."""
     holder = holdfast.Holder(1, "r", EVIL, "exclusive", 4.2)
-    say(locking._conflict("k", holdfast.NotAcquired("held", holders=(holder,))))
+    print_notice(
+        lock_runner._describe_conflict("k", holdfast.NotAcquired("held", holders=(holder,)))
+    )
     told = capsys.readouterr().err
     assert told.count("\n") == 1
     assert told.rstrip("\n").isprintable()
@@ -60,7 +63,7 @@ def test_the_holder_that_lock_names_forges_no_line(capsys: pytest.CaptureFixture
 
 def test_doctor_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
     """Names, files and reasons come from the nodes."""
-    doctor._print(Finding("answers", "bad", (EVIL,), EVIL, EVIL))
+    doctor._print_finding(Finding("answers", "bad", (EVIL,), EVIL, EVIL))
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 2
     assert all(line.isprintable() for line in lines)

@@ -10,9 +10,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast.cli import reading
 from holdfast.cli.app import command
-from holdfast.cli.common import console
+from holdfast.cli.commands import ls
+from holdfast.cli.output import create_console
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -59,7 +59,7 @@ def test_ctrl_c_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(endpoints: str) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(reading, "connect", interrupted)
+    monkeypatch.setattr(ls, "connect", interrupted)
     result = CliRunner().invoke(command, ["ls"])
     assert (result.exit_code, result.output.strip()) == (130, "")
 
@@ -70,7 +70,7 @@ def test_a_full_disk_is_told_in_a_sentence(monkeypatch: pytest.MonkeyPatch) -> N
     def full(endpoints: str) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", "file")
 
-    monkeypatch.setattr(reading, "connect", full)
+    monkeypatch.setattr(ls, "connect", full)
     result = CliRunner().invoke(command, ["ls"])
     assert (result.exit_code, result.stderr) == (1, "holdfast: file: No space left on device\n")
 
@@ -80,4 +80,4 @@ def test_the_output_may_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         for name in ("stdout", "__stdout__"):
             patched.setattr(sys, name, None)
-        console().print("nobody sees it")
+        create_console().print("nobody sees it")

@@ -3,37 +3,29 @@
 from __future__ import annotations
 
 import errno
+import functools
+import importlib
+import pkgutil
 import signal
 import sys
-from typing import Any, Final
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from holdfast._version import __version__
-from holdfast.cli import (
-    admin,
-    backups,
-    configuring,
-    credential,
-    doctor,
-    exit_codes,
-    explaining,
-    files,
-    histories,
-    journal,
-    locking,
-    members,
-    nodes,
-    operating,
-    reading,
-    stores,
-    ui,
-    up,
-    watching,
-)
-from holdfast.cli.arguments import TEXT
-from holdfast.cli.common import fail, write_no_more
-from holdfast.cli.layout import WIDTH_MAX, HelpContext
+from holdfast.cli import commands, exit_codes
+from holdfast.cli.arguments import UTF8_TEXT
+from holdfast.cli.errors import require_extras
+from holdfast.cli.help_format import WIDTH_MAX, HelpContext
+from holdfast.cli.output import fail, redirect_to_devnull
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoints
+
+
+ENTRY_POINT_GROUP: Final = "holdfast.commands"
+"""The entry point group in which the server and the demo register their commands."""
 
 _HELP = """Distributed locks you can trust: hold one around a command, look at them, run the cluster.
 
@@ -71,7 +63,41 @@ _COMMON_OPTIONS: Final = ("--endpoints", "--ca", "--cert", "--key", "--bearer-fi
 """Those of most commands."""
 
 
-class _Root(click.Group):
+class _LazyCommands(Mapping[str, click.Command]):
+    """All subcommands by name, each imported on first use to keep start-up fast."""
+
+    def __init__(self) -> None:
+        modules = pkgutil.iter_modules(commands.__path__)
+        self._client_modules = {each.name.replace("_", "-"): each.name for each in modules}
+
+    @functools.cached_property
+    def _entry_points(self) -> EntryPoints:
+        from importlib.metadata import entry_points
+
+        return entry_points(group=ENTRY_POINT_GROUP)
+
+    def __getitem__(self, name: str) -> click.Command:
+        loaded: click.Command
+        if module := self._client_modules.get(name):
+            loaded = getattr(importlib.import_module(f"{commands.__name__}.{module}"), module)
+        else:
+            with require_extras("server"):
+                loaded = self._entry_points[name].load()
+        _apply_defaults(loaded)
+        return loaded
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted({*self._client_modules, *self._entry_points.names}))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+class _RootGroup(click.Group):
+    """The top-level command group, with the error handling that all commands share."""
+
+    context_class = HelpContext
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """etcdctl and kubectl take such options before the command, too."""
         try:
@@ -95,13 +121,14 @@ class _Root(click.Group):
             if error.errno == errno.EPIPE:
                 raise  # click ends the command without a word
             if error.filename is None:
-                write_no_more(sys.stdout)
+                redirect_to_devnull(sys.stdout)
             where = "" if error.filename is None else f"{error.filename}: "
             fail(f"{where}{error.strerror or error}", exit_codes.FAILED)
 
 
 @click.group(
-    cls=_Root,
+    cls=_RootGroup,
+    commands=_LazyCommands(),
     help=_HELP,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": WIDTH_MAX},
 )
@@ -110,46 +137,12 @@ def command() -> None:
     pass
 
 
-for _command in (
-    up.up,
-    nodes.serve,
-    nodes.demo,
-    configuring.config,
-    admin.step_down,
-    admin.replace_node,
-    members.members,
-    backups.backup,
-    backups.restore,
-    files.snapshot,
-    journal.journal,
-    reading.status,
-    doctor.doctor,
-    reading.ls,
-    reading.show,
-    reading.closed,
-    explaining.explain,
-    histories.history,
-    watching.watch,
-    ui.ui,
-    operating.force,
-    operating.resolve,
-    stores.capabilities,
-    credential.credential,
-    locking.lock,
-    locking.elect,
-):
-    command.add_command(_command)
-
-
-def _prepare(each: click.Command) -> None:
+def _apply_defaults(each: click.Command) -> None:
     """Settings of every command."""
     each.context_class = HelpContext
     for parameter in each.params:
         if parameter.type is click.STRING:
-            parameter.type = TEXT
+            parameter.type = UTF8_TEXT
     if isinstance(each, click.Group):
         for below in each.commands.values():
-            _prepare(below)
-
-
-_prepare(command)
+            _apply_defaults(below)

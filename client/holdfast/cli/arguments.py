@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import math
 import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import click
 from click.types import FloatRange, StringParamType
 
-if TYPE_CHECKING:
-    import click
 
-
-class Text(StringParamType):
+class Utf8Text(StringParamType):
     """A string that can be sent and printed."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
@@ -34,10 +32,10 @@ class Text(StringParamType):
         return text
 
 
-TEXT: Final = Text()
+UTF8_TEXT: Final = Utf8Text()
 
 
-class Seconds(FloatRange):
+class SecondsRange(FloatRange):
     """A number of seconds within a range. `nan` is in none, though no comparison says so."""
 
     name = "seconds"
@@ -52,3 +50,17 @@ class Seconds(FloatRange):
         if math.isnan(seconds):
             self.fail(f"{value!r} is not a number of seconds, such as 30 or 0.5", param, ctx)
         return float(super().convert(seconds, param, ctx))
+
+
+class DefaultCommandGroup(click.Group):
+    """A command group that runs a default subcommand when the first argument names none."""
+
+    def __init__(self, *, default_command: str, **options: Any) -> None:
+        super().__init__(**options)
+        self._default_command = default_command
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, inserting the default subcommand if needed."""
+        if args and args[0] not in {*self.commands, *ctx.help_option_names}:
+            args = [self._default_command, *args]
+        return super().parse_args(ctx, args)

@@ -21,7 +21,8 @@ from holdfast.runtime.signals import answered
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-FORWARDED: Final = (
+
+FORWARDED_SIGNALS: Final = (
     signal.SIGINT,
     signal.SIGTERM,
     signal.SIGHUP,
@@ -41,16 +42,16 @@ class SignalRelay:
     """
 
     def __init__(self, interrupted: Callable[[signal.Signals], None]) -> None:
-        self._interrupted = interrupted
+        self._on_interrupt = interrupted
         self._group: int | None = None
-        self._signals = answered(FORWARDED)
+        self._signals = answered(FORWARDED_SIGNALS)
         self.stop_forwarded = False
         """Whether the command was sent one of `STOP_SIGNALS`."""
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
         for number in self._signals:
-            loop.add_signal_handler(number, self._arrived, number)
+            loop.add_signal_handler(number, self._on_signal, number)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -59,16 +60,16 @@ class SignalRelay:
             loop.remove_signal_handler(number)
 
     @contextlib.contextmanager
-    def to_group(self, group: int) -> Iterator[None]:
+    def forward_to_group(self, group: int) -> Iterator[None]:
         self._group = group
         try:
             yield
         finally:
             self._group = None
 
-    def _arrived(self, number: signal.Signals) -> None:
+    def _on_signal(self, number: signal.Signals) -> None:
         if self._group is None:
-            self._interrupted(number)
+            self._on_interrupt(number)
         else:
             self.stop_forwarded |= number in STOP_SIGNALS
             signal_group(self._group, number)
@@ -93,33 +94,33 @@ async def run_child(
     cancelled. Raises OSError if the command cannot be executed.
     """
     with Watchdog(grace) as watchdog:
-        process = _start(command, environment, watchdog)
+        process = _start_process(command, environment, watchdog)
         group = process.pid
         # Another thread waits for it: there is no other way that every system and every event loop has.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
-        with relay.to_group(group), _terminal_given_to(group):
+        with relay.forward_to_group(group), _run_in_foreground(group):
             try:
                 return await asyncio.shield(ended)
             except asyncio.CancelledError:
                 stopping()
-                await _stop(group, ended, grace)
+                await _terminate_group(group, ended, grace)
                 raise
             finally:
                 if not ended.done():
                     signal_group(group, signal.SIGKILL)
 
 
-def _start(
+def _start_process(
     command: Sequence[str], environment: Mapping[str, str], watchdog: Watchdog
 ) -> subprocess.Popen[bytes]:
     """The watchdog starts in the same step as the command: if this process were killed in between, the command would continue."""
-    with _terminal_stop_ignored():
+    with _ignore_sigtstp():
         process = subprocess.Popen(command, env=dict(environment), process_group=0)  # noqa: S603 - what the user typed
     watchdog.watch(process.pid)
     return process
 
 
-async def _stop(group: int, ended: asyncio.Future[int], grace: float) -> None:
+async def _terminate_group(group: int, ended: asyncio.Future[int], grace: float) -> None:
     signal_group(group, signal.SIGTERM)
     signal_group(group, signal.SIGCONT)  # a stopped process would not see the SIGTERM before
     await asyncio.wait([ended], timeout=grace)
@@ -129,7 +130,7 @@ async def _stop(group: int, ended: asyncio.Future[int], grace: float) -> None:
 
 
 @contextlib.contextmanager
-def _terminal_stop_ignored() -> Iterator[None]:
+def _ignore_sigtstp() -> Iterator[None]:
     """The command inherits that Ctrl-Z does nothing. If it were stopped while the lease is renewed, it would block all other
     holders, and the shell could not continue a group that it does not know."""
     before = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
@@ -140,7 +141,7 @@ def _terminal_stop_ignored() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _terminal_given_to(group: int) -> Iterator[None]:
+def _run_in_foreground(group: int) -> Iterator[None]:
     """Where standard input is a terminal of ours, the command's group becomes its foreground, so that it may read what is typed and
     Ctrl-C goes to it. Without a terminal, or in the background, nothing happens."""
     ours = os.getpgrp()

@@ -11,9 +11,14 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any, Final, Literal
 
-from holdfast.cli.rounds import Round as Round  # also for those who look for it here
-from holdfast.cli.rounds import has_majority as has_majority
-from holdfast.cli.rounds import members_of, never_led, newcomers_of, strangers_of, up_of
+from holdfast.cli.rounds import (
+    Round,
+    find_live_members,
+    find_members,
+    find_non_members,
+    find_unadmitted_nodes,
+    has_never_had_leader,
+)
 from holdfast.errors import HoldfastError, NotAllowed, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
@@ -29,9 +34,9 @@ FREE_BYTES_BAD: Final = 512 << 20
 """A journal and two snapshots at the default limits fit; a full disk stops a node."""
 CERTIFICATE_DAYS_WARNING: Final = 30
 CERTIFICATE_DAYS_BAD: Final = 7
-CLOCK_PART_WARNING: Final = 0.002
+CLOCK_DRIFT_WARNING: Final = 0.002
 """Crystals differ by a ten-thousandth at most; more is a fault, of a virtual machine mostly."""
-CLOCK_PART_BAD: Final = 0.01
+CLOCK_DRIFT_BAD: Final = 0.01
 """The margin of a client: beyond it, a client's lease may end later than the cluster's."""
 LAG_MS_BAD: Final = 1_000
 DONE_PERCENT_WARNING: Final = 80
@@ -52,42 +57,42 @@ class Finding:
 
 def diagnose(first: Round, second: Round, *, now_ms: int) -> list[Finding]:
     """All findings of the two rounds, the bad ones first. `now_ms`: Unix milliseconds, for the certificates alone."""
-    found: list[Finding] = []
-    found += _answers(second)
-    strangers = strangers_of(second)
-    found += _strangers(strangers)
-    first, second = _without(first, strangers), _without(second, strangers)
+    findings: list[Finding] = []
+    findings += _check_responses(second)
+    non_members = find_non_members(second)
+    findings += _report_non_members(non_members)
+    first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
     if second.reports:
         for check in _CHECKS:
-            found += check(second)
-        found += _clocks(first, second)
-        found += _certificates(second, now_ms)
-        found += _changes(first, second)
+            findings += check(second)
+        findings += _check_clock_drift(first, second)
+        findings += _check_certificates(second, now_ms)
+        findings += _check_stability(first, second)
     order = {"bad": 0, "warning": 1, "ok": 2}
-    return sorted(found, key=lambda finding: order[finding.severity])
+    return sorted(findings, key=lambda finding: order[finding.severity])
 
 
-def _answers(now: Round) -> list[Finding]:
-    found = [
+def _check_responses(poll: Round) -> list[Finding]:
+    findings = [
         Finding(
             "answers",
             "bad",
             (url,),
-            str(why),
-            _about(why),
+            str(error),
+            _advise_on_error(error),
         )
-        for url, why in now.silent.items()
+        for url, error in poll.errors_by_url.items()
     ]
-    if not now.reports:
+    if not poll.reports:
         advice = "check --endpoints, and whether any node runs"
-        return [*found, Finding("answers", "bad", (), "no node answered", advice)]
+        return [*findings, Finding("answers", "bad", (), "no node answered", advice)]
     seen = "every node that was asked answered"
-    if others := sorted(members_of(now) - now.by_node.keys()):
+    if others := sorted(find_members(poll) - poll.by_node.keys()):
         seen += f"; --endpoints leaves out {', '.join(others)}"
-    return found or [Finding("answers", "ok", _names(now), seen)]
+    return findings or [Finding("answers", "ok", _node_names(poll), seen)]
 
 
-def _strangers(names: set[str]) -> list[Finding]:
+def _report_non_members(names: set[str]) -> list[Finding]:
     """What else is seen of them is only a consequence."""
     return [
         Finding(
@@ -101,28 +106,28 @@ def _strangers(names: set[str]) -> list[Finding]:
     ]
 
 
-def _without(now: Round, names: set[str]) -> Round:
-    return replace(now, reports=tuple(each for each in now.reports if each.node not in names))
+def _exclude_nodes(poll: Round, names: set[str]) -> Round:
+    return replace(poll, reports=tuple(each for each in poll.reports if each.node not in names))
 
 
-def _about(why: HoldfastError) -> str:
+def _advise_on_error(error: HoldfastError) -> str:
     """What to do about a node that gave no report. It may still be well."""
-    if isinstance(why, NotAllowed):
+    if isinstance(error, NotAllowed):
         return "it may be well: ask with a credential that may look at the cluster"
-    if isinstance(why, Refused) and why.code == Code.NOT_FOUND:
+    if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
         return "it may be well: its version is older than this question; upgrade it, or look at /v1/cluster"
     return "look at the node's log; start it, or repair the way to it"
 
 
-def _cluster(now: Round) -> list[Finding]:
-    names = sorted({str(report.raw["cluster"]) for report in now.reports})
+def _check_cluster_id(poll: Round) -> list[Finding]:
+    names = sorted({str(report.raw["cluster"]) for report in poll.reports})
     if len(names) == 1:
         return []
     seen = f"the addresses belong to different clusters: {', '.join(names)}"
-    return [Finding("cluster", "bad", _names(now), seen, "give the addresses of one cluster")]
+    return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
 
 
-def _directories(now: Round) -> list[Finding]:
+def _check_data_directories(poll: Round) -> list[Finding]:
     """The others refuse a node that has lost what it had acknowledged. That explains every other finding about it."""
     seen = (
         "its data directory is new: it has forgotten what it acknowledged, and the others refuse it"
@@ -135,19 +140,19 @@ def _directories(now: Round) -> list[Finding]:
             seen,
             f"give the old directory back, if it still exists; if it is lost, run: holdfast replace-node {node}",
         )
-        for node in sorted(newcomers_of(now))
+        for node in sorted(find_unadmitted_nodes(poll))
     ]
 
 
-def _leader(now: Round) -> list[Finding]:
-    leaders = sorted({report.leader for report in now.reports if report.leader is not None})
-    newcomers = newcomers_of(now)
+def _check_leader(poll: Round) -> list[Finding]:
+    leaders = sorted({report.leader for report in poll.reports if report.leader is not None})
+    unadmitted = find_unadmitted_nodes(poll)
     lost = tuple(
         report.node
-        for report in now.reports
-        if report.leader is None and report.node not in newcomers
+        for report in poll.reports
+        if report.leader is None and report.node not in unadmitted
     )
-    if never_led(now):
+    if has_never_had_leader(poll):
         seen = "the cluster has never had a leader"
         advice = (
             "the first start of all nodes needs --bootstrap. If a node was started without it, and this cluster never ran: stop "
@@ -167,20 +172,22 @@ def _leader(now: Round) -> list[Finding]:
     if len(leaders) > 1:
         seen = f"nodes name different leaders: {', '.join(leaders)}"
         advice = "an election is under way; ask again, and if it stays so look at the network"
-        return [Finding("leader", "warning", _names(now), seen, advice)]
+        return [Finding("leader", "warning", _node_names(poll), seen, advice)]
     return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} leads")]
 
 
-def _majority(now: Round) -> list[Finding]:
+def _check_quorum(poll: Round) -> list[Finding]:
     """A node counts as up if it responds, or is connected with one that does."""
-    members, up = members_of(now), up_of(now)
+    members, up = find_members(poll), find_live_members(poll)
     down = tuple(sorted(members - up))
     needed = len(members) // 2 + 1
     spare = len(up) - needed
     if len(members) == 1:
         seen = "the cluster has one node: it survives the loss of none"
         return [
-            Finding("majority", "warning", _names(now), seen, "use three nodes where it matters")
+            Finding(
+                "majority", "warning", _node_names(poll), seen, "use three nodes where it matters"
+            )
         ]
     if spare < 0:
         seen = (
@@ -194,14 +201,14 @@ def _majority(now: Round) -> list[Finding]:
     if down:
         return [Finding("majority", "bad", down, "is down; the others are enough", "start it")]
     seen = "one node may be lost" if spare == 1 else f"up to {spare} nodes may be lost"
-    return [Finding("majority", "ok", _names(now), seen)]
+    return [Finding("majority", "ok", _node_names(poll), seen)]
 
 
-def _connections(now: Round) -> list[Finding]:
+def _check_peer_connections(poll: Round) -> list[Finding]:
     """Between two nodes that both answer: then neither is down."""
     cut = []
-    by_node = now.by_node
-    for one, other in combinations(sorted(by_node.keys() - newcomers_of(now)), 2):
+    by_node = poll.by_node
+    for one, other in combinations(sorted(by_node.keys() - find_unadmitted_nodes(poll)), 2):
         links = {peer["name"]: peer["connected"] for peer in by_node[one].raw["peers"]}
         if not links.get(other, True):
             cut.append(f"{one} and {other}")
@@ -215,65 +222,65 @@ def _connections(now: Round) -> list[Finding]:
     return [Finding("connections", "bad", tuple(cut), seen, advice)]
 
 
-def _lag(now: Round) -> list[Finding]:
-    if never_led(now):
+def _check_lag(poll: Round) -> list[Finding]:
+    if has_never_had_leader(poll):
         return []  # a consequence
     behind = []
-    newcomers = newcomers_of(now)
-    for report in now.reports:
+    unadmitted = find_unadmitted_nodes(poll)
+    for report in poll.reports:
         lag_ms = report.raw["lag_ms"]
-        if report.node in newcomers:
+        if report.node in unadmitted:
             continue
         if not report.ready or lag_ms is None or lag_ms > LAG_MS_BAD:
-            told = "has not caught up since it was started" if lag_ms is None else f"{lag_ms} ms"
+            detail = "has not caught up since it was started" if lag_ms is None else f"{lag_ms} ms"
             behind.append(
                 Finding(
                     "lag",
                     "bad",
                     (report.node,),
-                    f"is behind: {told}",
+                    f"is behind: {detail}",
                     "wait if it was just started; otherwise its disk, its processor or its network is too slow",
                 )
             )
-    if behind or newcomers:
+    if behind or unadmitted:
         return behind
-    return [Finding("lag", "ok", _names(now), "every node is up to date")]
+    return [Finding("lag", "ok", _node_names(poll), "every node is up to date")]
 
 
-def _versions(now: Round) -> list[Finding]:
-    versions = sorted({report.version for report in now.reports})
+def _check_versions(poll: Round) -> list[Finding]:
+    versions = sorted({report.version for report in poll.reports})
     if len(versions) > 1:
         seen = f"different versions run: {', '.join(versions)}"
         advice = "an upgrade is under way: finish it, one node after the other (docs/operations/upgrading.md)"
-        return [Finding("versions", "warning", _names(now), seen, advice)]
-    return [Finding("versions", "ok", _names(now), f"all run {versions[0]}")]
+        return [Finding("versions", "warning", _node_names(poll), seen, advice)]
+    return [Finding("versions", "ok", _node_names(poll), f"all run {versions[0]}")]
 
 
-def _levels(now: Round) -> list[Finding]:
-    current = max(int(report.raw["format_levels"]["current"]) for report in now.reports)
-    known = {report.node: int(report.raw["format_levels"]["max"]) for report in now.reports}
+def _check_format_levels(poll: Round) -> list[Finding]:
+    current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
+    known = {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
     common, highest = min(known.values()), max(known.values())
     if highest == current:
-        return [Finding("format level", "ok", _names(now), f"the log is of level {current}")]
+        return [Finding("format level", "ok", _node_names(poll), f"the log is of level {current}")]
     if common == current:
-        holds = tuple(name for name, level in known.items() if level == common)
+        blockers = tuple(name for name, level in known.items() if level == common)
         seen = f"the log is of level {current}; these know no higher one"
         advice = "upgrade them, or remove format_level_max from their configuration, once you will not go back"
     else:
-        holds = tuple(sorted(members_of(now) - known.keys()))
+        blockers = tuple(sorted(find_members(poll) - known.keys()))
         seen = f"the log is of level {current}, and could be of level {common}"
         advice = "every node of the configuration has to be connected with the leader at once: start those that are down"
-    return [Finding("format level", "warning", holds, seen, advice)]
+    return [Finding("format level", "warning", blockers, seen, advice)]
 
 
-def _disks(now: Round) -> list[Finding]:
-    found = []
-    for report in now.reports:
+def _check_disks(poll: Round) -> list[Finding]:
+    findings = []
+    for report in poll.reports:
         syncs, free = report.raw["syncs"], report.raw["storage"]["free_bytes"]
         slow = syncs["p99_us"]
         if syncs["count"] == 0:
             seen, advice = "has not synced anything yet", "ask again when it has done something"
-            found.append(Finding("disk", "warning", (report.node,), seen, advice))
+            findings.append(Finding("disk", "warning", (report.node,), seen, advice))
         elif slow > SYNC_US_WARNING:
             seen = (
                 f"one sync in a hundred takes {slow / 1000:.1f} ms or more (the median "
@@ -281,20 +288,20 @@ def _disks(now: Round) -> list[Finding]:
             )
             advice = "put data_dir on a faster disk, alone; often it is a disk over a network, or of a shared machine"
             severity: Severity = "bad" if slow > SYNC_US_BAD else "warning"
-            found.append(Finding("disk", severity, (report.node,), seen, advice))
+            findings.append(Finding("disk", severity, (report.node,), seen, advice))
         if free is not None and free < FREE_BYTES_WARNING:
             seen = f"{free / 2**30:.2f} GiB are free where its data is"
             severity = "bad" if free < FREE_BYTES_BAD else "warning"
             advice = "make room: a node whose disk is full stops"
-            found.append(Finding("disk space", severity, (report.node,), seen, advice))
-    slowest = max(report.raw["syncs"]["p99_us"] for report in now.reports)
+            findings.append(Finding("disk space", severity, (report.node,), seen, advice))
+    slowest = max(report.raw["syncs"]["p99_us"] for report in poll.reports)
     seen = f"99 of 100 syncs take {slowest / 1000:.1f} ms or less on every node"
-    return found or [Finding("disk", "ok", _names(now), seen)]
+    return findings or [Finding("disk", "ok", _node_names(poll), seen)]
 
 
-def _done_records(now: Round) -> list[Finding]:
+def _check_done_records(poll: Round) -> list[Finding]:
     """Warn if done records approach a limit. Older nodes do not report their limits."""
-    reports = [report.raw for report in now.reports if "limits" in report.raw]
+    reports = [report.raw for report in poll.reports if "limits" in report.raw]
     if not reports:
         return []
     newest = max(reports, key=lambda raw: raw["applied_index"])
@@ -307,18 +314,18 @@ def _done_records(now: Round) -> list[Finding]:
     ]
     if not high:
         seen = f"below {DONE_PERCENT_WARNING} % of their limits"
-        return [Finding("done records", "ok", _names(now), seen)]
+        return [Finding("done records", "ok", _node_names(poll), seen)]
     seen = f"results and attempts use {' and '.join(high)}; at the limit, once() is refused before its work and complete() after it"
     advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/operations/backup-and-restore.md)"
     return [Finding("done records", "warning", (), seen, advice)]
 
 
-def _settings(now: Round) -> list[Finding]:
-    found = []
-    names = sorted({name for report in now.reports for name in report.raw["settings"]})
+def _check_settings(poll: Round) -> list[Finding]:
+    findings = []
+    names = sorted({name for report in poll.reports for name in report.raw["settings"]})
     for name in names:
         values: dict[str, list[str]] = {}
-        for report in now.reports:
+        for report in poll.reports:
             values.setdefault(str(report.raw["settings"].get(name, "-")), []).append(report.node)
         if len(values) == 1:
             continue
@@ -329,11 +336,13 @@ def _settings(now: Round) -> list[Finding]:
         if name == "limits":
             advice += "; nodes with other limits (or quotas) refuse each other"
         severity: Severity = "bad" if name == "limits" else "warning"
-        found.append(Finding("settings", severity, _names(now), seen, advice))
-    return found or [Finding("settings", "ok", _names(now), "no differences between the nodes")]
+        findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
+    return findings or [
+        Finding("settings", "ok", _node_names(poll), "no differences between the nodes")
+    ]
 
 
-def clock_rate(
+def relative_clock_rate_bounds(
     one: tuple[NodeReport, NodeReport], other: tuple[NodeReport, NodeReport]
 ) -> tuple[float, float]:
     """The lowest and the highest rate at which the clock of one node can run, relative to the other's. Each was asked twice.
@@ -341,19 +350,19 @@ def clock_rate(
     A node read its clock some time between request and response. So its clock advanced by a known amount in a time that has a lower
     and an upper bound, which differ by the round-trip times. The bounds of the one are divided by those of the other.
     """
-    slow, fast = _rate(*one)
-    other_slow, other_fast = _rate(*other)
+    slow, fast = _clock_rate_bounds(*one)
+    other_slow, other_fast = _clock_rate_bounds(*other)
     return slow / other_fast, fast / other_slow
 
 
-def _rate(first: NodeReport, second: NodeReport) -> tuple[float, float]:
+def _clock_rate_bounds(first: NodeReport, second: NodeReport) -> tuple[float, float]:
     advanced = second.clock - first.clock
     longest = second.answered_at - first.asked_at
     shortest = second.asked_at - first.answered_at
     return advanced / longest, advanced / shortest
 
 
-def _clocks(first: Round, second: Round) -> list[Finding]:
+def _check_clock_drift(first: Round, second: Round) -> list[Finding]:
     before, after = first.by_node, second.by_node
     pairs = {
         name: (before[name], after[name])
@@ -362,58 +371,58 @@ def _clocks(first: Round, second: Round) -> list[Finding]:
         and after[name].asked_at > before[name].answered_at
         and after[name].clock > before[name].clock
     }
-    found: list[Finding] = []
+    findings: list[Finding] = []
     widest = 0.0
     for one, other in combinations(pairs, 2):
-        slow, fast = clock_rate(pairs[one], pairs[other])
+        slow, fast = relative_clock_rate_bounds(pairs[one], pairs[other])
         widest = max(widest, fast - 1, 1 - slow)
         # What is certain: the bound that is nearer to 1.
-        apart = max(slow - 1, 1 - fast)
-        if apart > CLOCK_PART_WARNING:
-            seen = f"their clocks run apart by {apart:.2%} at least"
+        drift = max(slow - 1, 1 - fast)
+        if drift > CLOCK_DRIFT_WARNING:
+            seen = f"their clocks run apart by {drift:.2%} at least"
             advice = (
                 "mend the clock of the machine that is wrong (see chronyc tracking, or its clock source). "
-                f"Beyond {CLOCK_PART_BAD:.0%} holders may rely on a lease for too long: take it out of the cluster"
+                f"Beyond {CLOCK_DRIFT_BAD:.0%} holders may rely on a lease for too long: take it out of the cluster"
             )
-            severity: Severity = "bad" if apart > CLOCK_PART_BAD else "warning"
-            found.append(Finding("clocks", severity, (one, other), seen, advice))
-    if found or len(pairs) < 2:
-        return found
+            severity: Severity = "bad" if drift > CLOCK_DRIFT_BAD else "warning"
+            findings.append(Finding("clocks", severity, (one, other), seen, advice))
+    if findings or len(pairs) < 2:
+        return findings
     seen = f"no two clocks run apart by more than {widest:.2%}"
-    if widest > CLOCK_PART_BAD:
+    if widest > CLOCK_DRIFT_BAD:
         seen += ", which says little: the answers took too long"
         advice = "measure for longer (--seconds)"
         return [Finding("clocks", "warning", tuple(pairs), seen, advice)]
     return [Finding("clocks", "ok", tuple(pairs), seen)]
 
 
-def _certificates(now: Round, now_ms: int) -> list[Finding]:
-    found, seen_any = [], False
-    for report in now.reports:
+def _check_certificates(poll: Round, now_ms: int) -> list[Finding]:
+    findings, seen_any = [], False
+    for report in poll.reports:
         for certificate in report.raw["certificates"]:
             seen_any = True
             what = f"{certificate['use']} ({certificate['file']})"
             if certificate["not_after_ms"] is None:
                 seen, advice = f"{what}: {certificate['error']}", "put the file back"
-                found.append(Finding("certificates", "bad", (report.node,), seen, advice))
+                findings.append(Finding("certificates", "bad", (report.node,), seen, advice))
                 continue
             days = (certificate["not_after_ms"] - now_ms) / DAY_MS
             if days < CERTIFICATE_DAYS_WARNING:
-                told = "has ended" if days < 0 else f"ends in {days:.1f} days"
+                detail = "has ended" if days < 0 else f"ends in {days:.1f} days"
                 severity: Severity = "bad" if days < CERTIFICATE_DAYS_BAD else "warning"
                 advice = "put a new one in its place: it is taken for the next connection, without a restart"
-                found.append(
-                    Finding("certificates", severity, (report.node,), f"{what} {told}", advice)
+                findings.append(
+                    Finding("certificates", severity, (report.node,), f"{what} {detail}", advice)
                 )
-    if found or not seen_any:
-        return found
+    if findings or not seen_any:
+        return findings
     seen = f"none ends within {CERTIFICATE_DAYS_WARNING} days"
-    return [Finding("certificates", "ok", _names(now), seen)]
+    return [Finding("certificates", "ok", _node_names(poll), seen)]
 
 
-def _changes(first: Round, second: Round) -> list[Finding]:
+def _check_stability(first: Round, second: Round) -> list[Finding]:
     """What changed between the two rounds, and should not."""
-    found = []
+    findings = []
     before = first.by_node
     for report in second.reports:
         earlier = before.get(report.node)
@@ -424,36 +433,36 @@ def _changes(first: Round, second: Round) -> list[Finding]:
                 "another leader came while we looked",
                 "if it happens again: slow disks, a busy machine or the network",
             )
-            found.append(Finding("leader changes", "warning", (report.node,), seen, advice))
+            findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
         if report.raw["stalls"] > earlier.raw["stalls"]:
             seen, advice = (
                 "its process was held up for half an election time",
                 "give it a processor that it does not share",
             )
-            found.append(Finding("stalls", "warning", (report.node,), seen, advice))
-    return found
+            findings.append(Finding("stalls", "warning", (report.node,), seen, advice))
+    return findings
 
 
-def _names(now: Round) -> tuple[str, ...]:
-    return tuple(report.node for report in now.reports)
+def _node_names(poll: Round) -> tuple[str, ...]:
+    return tuple(report.node for report in poll.reports)
 
 
 _CHECKS: Final[Sequence[Callable[[Round], list[Finding]]]] = (
-    _cluster,
-    _directories,
-    _leader,
-    _majority,
-    _connections,
-    _lag,
-    _versions,
-    _levels,
-    _disks,
-    _done_records,
-    _settings,
+    _check_cluster_id,
+    _check_data_directories,
+    _check_leader,
+    _check_quorum,
+    _check_peer_connections,
+    _check_lag,
+    _check_versions,
+    _check_format_levels,
+    _check_disks,
+    _check_done_records,
+    _check_settings,
 )
 
 
-def as_json(finding: Finding) -> dict[str, Any]:
+def finding_to_json(finding: Finding) -> dict[str, Any]:
     """For scripts."""
     return {
         "check": finding.check,

@@ -23,7 +23,7 @@ NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 
 
-def of_child(status: int) -> int:
+def from_child_status(status: int) -> int:
     """The shell's way to tell how a child ended: its own status, or 128 + n if signal n killed it.
 
     `status` is as subprocess reports it: negative for a signal.

@@ -8,27 +8,20 @@ from __future__ import annotations
 import importlib
 
 from holdfast.cli import exit_codes
-from holdfast.cli.server_extra import Refusal
-from holdfast.extras import install_command
+from holdfast.cli.errors import require_extras
+from holdfast.cli.output import fail
 from holdfast.fencing import Stale
 
 
-def check() -> None:
+def require_ledger() -> None:
     """Raises `Refusal` if there is no ledger to tell: asked before anything is forced."""
-    try:
+    with require_extras("ledger", "--ledger"):
         importlib.import_module("holdfast_ledger")
-    except ModuleNotFoundError as error:
-        raise Refusal(
-            f"--ledger needs {error.name}, which this installation does not have. "
-            f"Install it with: {install_command('ledger')}",
-            exit_codes.USAGE,
-        ) from error
 
 
-def raise_floor(url: str, key: str, floor: int) -> bool:
+def raise_ledger_floor(url: str, key: str, floor: int) -> bool:
     """Have the ledger at `url` refuse fences of `key` below `floor`. False: it knows a newer one already, with the same effect.
     Raises `Refusal` if the ledger cannot be reached."""
-    check()
     from sqlalchemy.exc import SQLAlchemyError
 
     from holdfast_ledger import Ledger
@@ -39,5 +32,5 @@ def raise_floor(url: str, key: str, floor: int) -> bool:
     except Stale:
         return False
     except (SQLAlchemyError, ImportError, NotImplementedError, ValueError) as error:
-        raise Refusal(f"the ledger was not updated: {error}", exit_codes.FAILED) from error
+        fail(f"the ledger was not updated: {error}", exit_codes.FAILED)
     return True

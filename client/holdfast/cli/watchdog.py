@@ -39,15 +39,15 @@ class Watchdog:
     """Use as a context manager around the life of the command. `grace`: seconds between SIGTERM and SIGKILL."""
 
     def __init__(self, grace: float) -> None:
-        self._tenths = round(grace * 10)
+        self._grace_deciseconds = round(grace * 10)
         self._shell: subprocess.Popen[bytes] | None = None
-        self._watches = False
+        self._is_watching = False
 
     def __enter__(self) -> Self:
         # An image without a shell: the command runs as it would without a watchdog.
         with contextlib.suppress(FileNotFoundError):
             self._shell = subprocess.Popen(  # noqa: S603 - a fixed script and a number
-                [SHELL, "-c", _SCRIPT, "sh", str(self._tenths)],
+                [SHELL, "-c", _SCRIPT, "sh", str(self._grace_deciseconds)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 # A reader of the command's output does not wait for the shell.
@@ -62,8 +62,8 @@ class Watchdog:
 
     def watch(self, group: int) -> None:
         """The command has started, in this process group."""
-        self._watches = True
-        self._say(f"{group}\n")
+        self._is_watching = True
+        self._send_line(f"{group}\n")
 
     def __exit__(
         self,
@@ -72,12 +72,12 @@ class Watchdog:
         trace: TracebackType | None,
     ) -> None:
         """The command has ended, or was never started."""
-        if self._watches:
-            self._say("ended\n")
+        if self._is_watching:
+            self._send_line("ended\n")
         if self._shell is not None:
             self._shell.communicate()
 
-    def _say(self, line: str) -> None:
+    def _send_line(self, line: str) -> None:
         if self._shell is not None and self._shell.stdin is not None:
             # The shell was killed: the command continues without it.
             with contextlib.suppress(BrokenPipeError):

@@ -1,0 +1,130 @@
+"""`step-down` and `replace-node`: transfer the leadership, and admit a node that has lost its disk."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.connection import load_credentials, require_cluster_address
+from holdfast.cli.output import fail
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import aiohttp
+
+
+ADMIN_TIMEOUT_SECONDS: Final = 6.0
+"""More than the nodes themselves wait for a leadership transfer or for a majority."""
+
+FAILOVER_CODES: Final = frozenset({Code.NO_LEADER, Code.OVERLOADED, Code.CONFLICT})
+"""Another node may answer otherwise: this one cannot reach the leader, or does not know the new node yet."""
+
+LEADER_WAIT_SECONDS: Final = 4.0
+"""So long an operator's request is repeated where no node knows a leader: that of a moment ago may have been removed."""
+RETRY_INTERVAL_SECONDS: Final = 0.5
+
+
+class AdminRequestError(Exception):
+    """No node did what was asked. The text is the reason of the last one that was asked."""
+
+    def __init__(self, message: str, exit_code: int, code: object = None) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
+        self.code = code
+
+
+def parse_node_urls(endpoints: str) -> tuple[str, ...]:
+    """Base URLs, as every client reads them. Exits with a sentence for what is none."""
+    from holdfast.connection.http import parse_endpoints
+
+    require_cluster_address(endpoints)
+    try:
+        return parse_endpoints(endpoints)
+    except ValueError as error:
+        fail(f"--endpoints: {error}", exit_codes.USAGE)
+
+
+def exit_code_for_error(code: object) -> int:
+    """`code`: of a node's problem."""
+    if code == Code.BAD_REQUEST:
+        return exit_codes.USAGE
+    return exit_codes.UNREACHABLE if code == Code.NO_LEADER else exit_codes.FAILED
+
+
+def describe_request_error(url: str, error: Exception) -> str:
+    """Why `url` gave no usable answer, and what to do if that is known. `error`: of aiohttp, or from reading the answer."""
+    from holdfast.connection.connect_errors import UNREACHED, not_sent
+    from holdfast.connection.requester import unreachable
+
+    if isinstance(error, UNREACHED):
+        return str(unreachable(not_sent(url, error)))
+    if isinstance(error, ValueError):
+        return f"{url} does not answer as a node does"
+    return f"{url} broke off: {str(error) or 'it was silent for too long'}"
+
+
+def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
+    """To be closed by the caller. Needs a running event loop, and the context of a command that has `endpoints_option`."""
+    import aiohttp
+
+    credentials = load_credentials()
+    headers = {} if credentials.token is None else {"Authorization": f"Bearer {credentials.token}"}
+    # One address may stand for all nodes: a new connection reaches another one.
+    connector = aiohttp.TCPConnector(
+        ssl=True if credentials.tls is None else credentials.tls, force_close=True
+    )
+    return aiohttp.ClientSession(timeout=timeout, headers=headers, connector=connector)
+
+
+async def post_to_cluster(
+    http: aiohttp.ClientSession, urls: Sequence[str], action: str, body: dict[str, Any] | None
+) -> dict[str, Any]:
+    """POST to `/v1/cluster/WHAT`; the answer of the first node that does it. Raises `AdminRequestError`."""
+    for _ in range(round(LEADER_WAIT_SECONDS / RETRY_INTERVAL_SECONDS)):
+        try:
+            return await _post_with_failover(http, urls, action, body)
+        except AdminRequestError as refused:
+            if refused.code != Code.NO_LEADER:
+                raise
+        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+    return await _post_with_failover(http, urls, action, body)
+
+
+async def _post_with_failover(
+    http: aiohttp.ClientSession, urls: Sequence[str], action: str, body: dict[str, Any] | None
+) -> dict[str, Any]:
+    import aiohttp
+
+    message, exit_code = "no node of the cluster answered", exit_codes.UNREACHABLE
+    code = None
+    for url in urls:
+        try:
+            async with http.post(f"{url}{wire.API_PREFIX}/cluster/{action}", json=body) as response:
+                payload: dict[str, Any] = await response.json(content_type=None)
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            if code is None:
+                message = f"no node of the cluster answered: {describe_request_error(url, error)}"
+            continue
+        if response.status == 200:
+            return payload
+        code = payload.get("code")
+        message = str(payload.get("detail", f"{url} answered {response.status}"))
+        exit_code = exit_code_for_error(code)
+        if code not in FAILOVER_CODES:
+            break
+    raise AdminRequestError(message, exit_code, code)
+
+
+async def post_or_exit(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
+    """The answer of the first node that does it. Ends the command with a sentence if none does."""
+    import aiohttp
+
+    async with open_http_session(aiohttp.ClientTimeout(total=ADMIN_TIMEOUT_SECONDS)) as http:
+        try:
+            return await post_to_cluster(http, parse_node_urls(endpoints), action, body)
+        except AdminRequestError as refused:
+            fail(str(refused), refused.exit_code)

@@ -1,0 +1,116 @@
+"""`capabilities`: what the store behind an address guarantees.
+
+The guarantees are data of the library. Only with `redis://` the server is asked what it is: a Redis, or the port of a cluster for
+clients of Redis. If it does not answer, it counts as a Redis, and a warning says so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING
+
+import click
+
+import holdfast
+from holdfast.cli import exit_codes
+from holdfast.cli.options import json_option
+from holdfast.cli.output import (
+    UNLIMITED_WIDTH,
+    create_console,
+    create_table,
+    fail,
+    print_json,
+    print_notice,
+)
+from holdfast.stores import capabilities as data
+from holdfast.stores.address import capabilities_of, parse_store
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.table import Table
+
+
+@click.command(short_help="What a store can and cannot promise.")
+@click.argument("url", required=False)
+@click.option(
+    "--require",
+    metavar="CAPABILITY=VALUE",
+    multiple=True,
+    help="Exit with 1 and a sentence if the store promises less; may be repeated.",
+)
+@json_option
+def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> None:
+    """Show the promises of the store at URL (of all stores without it).
+
+    \b
+    Exit codes: 0 it promises what is required; 1 it promises less; 2 no such store, capability or value.
+    """
+    try:
+        stores = data.ALL if url is None else (_detect_capabilities(url),)
+        for each in stores:
+            data.check(each, require)
+    except holdfast.Unsuitable as error:
+        fail(str(error), exit_codes.FAILED)
+    except (ValueError, ModuleNotFoundError) as error:
+        fail(str(error), exit_codes.USAGE)
+    if as_json:
+        print_json({each.store: _capabilities_to_json(each) for each in stores})
+        return
+    _print_tables(stores)
+    if url is not None:
+        for name, note in stores[0].notes.items():
+            click.echo(f"{name}: {note}")
+
+
+def _print_tables(stores: Sequence[data.Capabilities]) -> None:
+    """One table, or as many as the width of the terminal takes without breaking a word."""
+    output = create_console()
+    unbounded = output.options.update(width=UNLIMITED_WIDTH)
+    for count in range(1, len(stores) + 1):
+        columns = math.ceil(len(stores) / count)
+        tables = [
+            _build_table(stores[start : start + columns])
+            for start in range(0, len(stores), columns)
+        ]
+        if all(output.measure(each, options=unbounded).minimum <= output.width for each in tables):
+            break
+    for number, each in enumerate(tables):
+        if number > 0:
+            output.print()
+        output.print(each)
+
+
+def _build_table(stores: Sequence[data.Capabilities]) -> Table:
+    head, *rows = data.as_rows(stores)
+    table = create_table(*map(str.upper, head))
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def _detect_capabilities(url: str) -> data.Capabilities:
+    """Raises as `capabilities_of`."""
+    address = parse_store(url)
+    if address is None or address.capabilities is not data.REDIS:
+        return capabilities_of(url)
+    from holdfast.stores.redis.port_detection import version_behind
+
+    try:
+        version = asyncio.run(version_behind(address.url))
+    except ConnectionError as error:
+        print_notice(
+            f"{address.shown} did not say what it is ({error}): shown is what a Redis promises"
+        )
+        return data.REDIS
+    if version is None:
+        return data.REDIS
+    print_notice(
+        f"{address.shown} is the port for Redis clients of a cluster of Holdfast {version}"
+    )
+    return data.REDIS_PORT
+
+
+def _capabilities_to_json(store: data.Capabilities) -> dict[str, str]:
+    return {name: str(value.value) for name, value in store.values().items()}

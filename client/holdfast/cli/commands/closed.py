@@ -1,0 +1,64 @@
+"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Literal
+
+import click
+
+import holdfast
+from holdfast.cli.connection import connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.formatting import describe_end
+from holdfast.cli.options import json_option, pagination_options
+from holdfast.cli.output import create_console, create_table, print_json, print_notice
+from holdfast.reading.escaping import escaped
+
+
+@click.command(short_help="The keys that are closed.")
+@click.argument("prefix", default="")
+@click.option(
+    "--by",
+    type=click.Choice(["delay", "in_doubt", "done"]),
+    help="Only those that are closed for this reason.",
+)
+@pagination_options
+@endpoints_option
+@json_option
+def closed(
+    prefix: str,
+    by: Literal["delay", "in_doubt", "done"] | None,
+    limit: int,
+    after: str | None,
+    endpoints: str,
+    as_json: bool,
+) -> None:
+    """List the keys that begin with PREFIX and are closed: done, in doubt, or delayed after an unclean end.
+
+    A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
+    marks it done.
+    """
+    page = run_async(_list_closed_keys(endpoints, prefix, by, limit, after))
+    if as_json:
+        print_json(page.raw)
+        return
+    table = create_table("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", right_aligned={"LEFT"})
+    for each in page.closed:
+        left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
+        result = "-" if each.result is None else escaped(each.result)
+        table.add_row(escaped(each.key), each.by, str(each.token), describe_end(each), left, result)
+    create_console().print(table)
+    if page.next is not None:
+        print_notice(f"there are more: --after {shlex.quote(page.next)}")
+
+
+async def _list_closed_keys(
+    endpoints: str,
+    prefix: str,
+    by: Literal["delay", "in_doubt", "done"] | None,
+    limit: int,
+    after: str | None,
+) -> holdfast.ClosedPage:
+    async with connect(endpoints) as client:
+        return await client.closures(prefix, by=by, limit=limit, after=after)

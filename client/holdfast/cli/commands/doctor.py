@@ -1,0 +1,114 @@
+"""`doctor`: asks every node twice, and says what is wrong and what to do. Changes nothing in the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.connection import connect_cluster, endpoints_option
+from holdfast.cli.diagnosis import (
+    SYNC_US_BAD,
+    SYNC_US_WARNING,
+    Finding,
+    Severity,
+    diagnose,
+    finding_to_json,
+)
+from holdfast.cli.errors import run_async
+from holdfast.cli.options import json_option
+from holdfast.cli.output import print_json, print_line
+from holdfast.cli.rounds import collect_reports
+from holdfast.runtime.clock import BootClock
+
+POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
+"""Between the two looks. On one network, where an answer takes a millisecond, clocks are compared to a thousandth."""
+PROBE_SYNCS: Final = 50
+PROBE_BYTES: Final = 4096
+"""Of each write: a small group of journal records."""
+_sync_file: Final = getattr(os, "fdatasync", os.fsync)
+"""macOS has the second one only."""
+SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
+
+
+@click.command(short_help="What is wrong with the cluster, and what to do.")
+@click.option(
+    "--seconds",
+    type=SecondsRange(0.1, 600),
+    default=POLL_INTERVAL_SECONDS_DEFAULT,
+    show_default=True,
+    help="Between the two looks at each node; the longer, the closer clocks are compared.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Also measure the disk under this directory of this machine, with syncs of our own.",
+)
+@endpoints_option
+@json_option
+def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool) -> None:
+    """Look at every node that --endpoints names: whether it answers, leads or follows, and keeps up; whether a majority is at risk;
+    how its disk syncs; how fast its clock runs against the others'; versions and format levels; certificates near their end;
+    settings that differ; done records near their limits. Each finding says what to do.
+
+    \b
+    Exit codes: 0 nothing is bad (there may be warnings); 1 something is; 69 no node answered.
+    """
+    findings = run_async(_poll_and_diagnose(endpoints, seconds))
+    if data_dir is not None:
+        findings.append(measure_disk(data_dir))
+    if as_json:
+        print_json({"findings": [finding_to_json(each) for each in findings]})
+    else:
+        for finding in findings:
+            _print_finding(finding)
+    if any(each.check == "answers" and not each.nodes for each in findings):
+        raise click.exceptions.Exit(exit_codes.UNREACHABLE)
+    if any(each.severity == "bad" for each in findings):
+        raise click.exceptions.Exit(exit_codes.FAILED)
+
+
+def _print_finding(finding: Finding) -> None:
+    nodes = f" {', '.join(finding.nodes)}:" if finding.nodes and finding.severity != "ok" else ""
+    print_line(f"{SEVERITY_LABELS[finding.severity]:8}{finding.check}:{nodes} {finding.seen}")
+    if finding.advice:
+        print_line(f"{'':8}  -> {finding.advice}")
+
+
+async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
+    async with connect_cluster(endpoints) as client:
+        first = collect_reports(await client.reports())
+        await asyncio.sleep(seconds)
+        second = collect_reports(await client.reports())
+    now = datetime.now(UTC)  # certificates end by the calendar
+    return diagnose(first, second, now_ms=int(now.timestamp() * 1000))
+
+
+def measure_disk(directory: Path) -> Finding:
+    """Some small writes, each synced as the journal syncs; the file is gone afterwards."""
+    clock = BootClock()
+    times = []
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            for _ in range(PROBE_SYNCS):
+                began = clock.now()
+                os.write(file.fileno(), bytes(PROBE_BYTES))
+                _sync_file(file.fileno())
+                times.append(clock.now() - began)
+    except OSError as error:
+        seen = f"{directory}: {error.strerror or error}"
+        return Finding("disk here", "bad", (), seen, "the node has to be able to write there")
+    times.sort()
+    median_ms, longest_ms = times[len(times) // 2] * 1000, times[-1] * 1000
+    seen = f"{directory}: a sync takes {median_ms:.2f} ms (the median of {PROBE_SYNCS}; the longest {longest_ms:.2f} ms)"
+    if median_ms * 1000 > SYNC_US_WARNING:
+        severity: Severity = "bad" if median_ms * 1000 > SYNC_US_BAD else "warning"
+        return Finding("disk here", severity, (), seen, "put the data directory on a faster disk")
+    return Finding("disk here", "ok", (), seen)

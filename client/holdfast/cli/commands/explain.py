@@ -1,0 +1,68 @@
+"""`explain`: who holds a key, and what each waiter waits for. Changes nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.connection import connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.formatting import (
+    format_in_doubt_advice,
+    format_late_write,
+    format_lock,
+    format_owner,
+)
+from holdfast.cli.options import json_option
+from holdfast.cli.output import print_json, print_line
+
+if TYPE_CHECKING:
+    import holdfast
+
+
+@click.command(short_help="Why a key is held, who waits for whom, and how long it takes.")
+@click.argument("key")
+@endpoints_option
+@json_option
+def explain(key: str, endpoints: str, as_json: bool) -> None:
+    """Explain KEY: who holds it, since when and until when, who waits, for whose hold each waits, and how long its grants have
+    taken."""
+    explanation = run_async(_fetch_explanation(endpoints, key))
+    if as_json:
+        print_json(explanation.raw)
+        return
+    for line in format_lock(explanation.lock):
+        print_line(line)
+    for holder in explanation.lock.holders:
+        print_line(f"  token {holder.token} has been held for {holder.held:.1f} s")
+    for place, (waiter, blockers) in enumerate(explanation.waits_for, start=1):
+        print_line(f"  {place}. has waited {waiter.waited:.1f} s, for:")
+        for each in blockers:
+            name = format_owner(each.owner, each.session_ref, each.context)
+            print_line(f"       {each.key}, token {each.token} of {name}")
+    print_line(f"  {format_grant_statistics(explanation)}")
+    for late in explanation.late_writes:
+        print_line(f"  {format_late_write(late)}")
+    closed = explanation.lock.closed
+    if closed is not None and closed.by == "in_doubt":
+        for line in format_in_doubt_advice(closed):
+            print_line(line)
+
+
+def format_grant_statistics(explanation: holdfast.Explanation) -> str:
+    """How long grants have taken."""
+    if not explanation.grants:
+        return f"no grants of it are kept (since revision {explanation.since})"
+    grants = "1 grant" if explanation.grants == 1 else f"{explanation.grants} grants"
+    text = f"{grants} since revision {explanation.since}"
+    if explanation.waited is not None:
+        text += f"; waited {explanation.waited.median:.3f} s (median), {explanation.waited.longest:.3f} s at most"
+    if explanation.held is not None:
+        text += f"; held {explanation.held.median:.3f} s (median), {explanation.held.longest:.3f} s at most"
+    return text
+
+
+async def _fetch_explanation(endpoints: str, key: str) -> holdfast.Explanation:
+    async with connect(endpoints) as client:
+        return await client.explain(key)

@@ -1,0 +1,177 @@
+"""`history`: the history of a key; the whole event log as a file; and whether such a file is unchanged (offline)."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import DefaultCommandGroup
+from holdfast.cli.connection import connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.formatting import format_late_write, format_record
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
+from holdfast.reading.small_files import lines_of
+from holdfast.reading.spelling import as_seen
+from holdfast.reading.text_encoding import NotText
+from holdfast.verifying import Tampered, verify
+
+if TYPE_CHECKING:
+    from holdfast.verifying import Verified
+
+
+DATE_DIGITS: Final = 8
+SECOND_DIGITS: Final = (9, 10)
+"""Unix seconds from 1973 to 2286."""
+MILLISECOND_DIGITS: Final = 13
+"""As `wall_ms` of a record has them, from 2001 to 2286."""
+
+
+class TimestampType(click.ParamType[datetime]):
+    """A time of day: ISO 8601, or Unix seconds or milliseconds. Without a zone it is UTC, on every machine."""
+
+    name = "time"
+
+    def convert(
+        self, value: str | datetime, param: click.Parameter | None, ctx: click.Context | None
+    ) -> datetime:
+        if isinstance(value, datetime):
+            return value
+        moment = _parse_timestamp(as_seen(value))
+        if moment is None:
+            self.fail(
+                f"{value!r} is no time: 2026-11-24 or 2026-11-24T09:30, with +01:00 or not (then UTC), or Unix seconds"
+            )
+        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+
+
+def _parse_timestamp(text: str) -> datetime | None:
+    """Only a number with this many digits is a time: 20261124 is a day, not a second of 1970. None: it is no time."""
+    whole = text.partition(".")[0]
+    try:
+        if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
+            if len(whole) == MILLISECOND_DIGITS:
+                return datetime.fromtimestamp(int(text) / 1000, UTC)
+            is_seconds = len(whole) in SECOND_DIGITS or text == "0"
+            return datetime.fromtimestamp(float(text), UTC) if is_seconds else None
+        return datetime.fromisoformat(text)
+    except (ValueError, OverflowError, OSError):
+        return None
+
+
+@click.group(
+    cls=DefaultCommandGroup, default_command="of", short_help="Who held a key, and how that ended."
+)
+def history() -> None:
+    """What happened, as far back as the cluster keeps it.
+
+    \b
+      holdfast history KEY --since 2026-11-24T09:00    (or: holdfast history of KEY, for a key named like a command)
+      holdfast history export events.jsonl
+      holdfast history verify events.jsonl
+    """
+
+
+@history.command("of", short_help="The history of a key.")
+@click.argument("key")
+@click.option(
+    "--since", type=TimestampType(), help="Not before this time of day (UTC without a zone)."
+)
+@click.option("--until", type=TimestampType(), help="Not after this time of day.")
+@endpoints_option
+@json_option
+def show_key_history(
+    key: str, since: datetime | None, until: datetime | None, endpoints: str, as_json: bool
+) -> None:
+    """Show what happened to KEY, oldest first. Times are those of the leader's clock then; the order is that of the log. Late
+    writes that a ledger has refused and reported follow at the end. --json: one record a line, without late writes."""
+    run_async(_print_history(endpoints, key, since, until, as_json))
+
+
+async def _print_history(
+    endpoints: str, key: str, since: datetime | None, until: datetime | None, as_json: bool
+) -> None:
+    count = 0
+    async with connect(endpoints) as client:
+        async for record in client.history(key, since=since, until=until):
+            count += 1
+            print_json(record.raw) if as_json else print_line(format_record(record))
+        if count > 0 and as_json:
+            return
+        page = await client.history_page(key, since=since, until=until, limit=1)
+        if count == 0:
+            print_notice(f"nothing is known of it since revision {page.first_revision}")
+        for late in () if as_json else page.late_writes:
+            print_line(format_late_write(late))
+
+
+@history.command("export", short_help="Everything that is kept, as a file.")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--after", type=click.IntRange(0), default=0, help="Leave out what an older file has."
+)
+@endpoints_option
+@json_option
+def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
+    """Write what the cluster keeps to FILE, as JSON Lines with the hashes by which it can be checked. FILE appears when it is
+    complete and checked, not before.
+
+    \b
+    Exit codes: 0 written; 1 what came does not check; 69 no node answered, or it broke off.
+    """
+    partial = file.with_name(file.name + ".partial")
+    try:
+        run_async(_download_history(endpoints, partial, after))
+        found = _verify_or_exit(partial)
+        partial.replace(file)
+    except OSError as error:
+        fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
+    finally:
+        partial.unlink(missing_ok=True)
+    _print_verification(file, found, as_json)
+
+
+async def _download_history(endpoints: str, file: Path, after: int) -> None:
+    async with connect(endpoints) as client:
+        with file.open("wb") as out:
+            async for piece in client.export_history(after=after):
+                out.write(piece)
+
+
+@history.command("verify", short_help="Whether an exported file is what the cluster wrote.")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@json_option
+def verify_export(file: Path, as_json: bool) -> None:
+    """Check FILE without the cluster: that no record in it was changed, left out or put in.
+
+    The records of the last block are not covered by a hash yet, and are counted as such. A chain that was forged as a whole is
+    only found by its head: compare it with one that you noted elsewhere, or with `before` of a later file.
+
+    \b
+    Exit codes: 0 it is whole; 1 it is not: standard error names the line, and the revision from which on nothing can be trusted.
+    """
+    _print_verification(file, _verify_or_exit(file, as_json), as_json)
+
+
+def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
+    try:
+        with lines_of(file) as lines:
+            return verify(lines)
+    except NotText as error:
+        fail(f"{file} {error}", exit_codes.FAILED)
+    except Tampered as tampered:
+        if as_json:
+            bad = {"line": tampered.line, "block": tampered.block, "reason": tampered.reason}
+            print_json({"file": str(file), "ok": False, **bad})
+        fail(f"{file}: {tampered}", exit_codes.FAILED)
+
+
+def _print_verification(file: Path, found: Verified, as_json: bool) -> None:
+    print_verified(file, dataclasses.asdict(found), as_json=as_json)
+    if found.uncovered and not as_json:
+        print_notice(f"the last {found.uncovered} records are in no block yet: no hash covers them")

@@ -1,0 +1,169 @@
+"""`lock` and `elect`: run a command while holding a lock. Options and exit codes follow flock(1).
+
+Rule: the command never runs without the lock. It is started after the grant and stopped when the lock is lost; in all other cases
+its own exit status is returned. Messages go to standard error, because standard output belongs to the command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, Literal
+
+import click
+
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.lock_runner import (
+    LockRequest,
+    grace_option,
+    parse_child_command,
+    run_under_lock,
+    ttl_option,
+)
+from holdfast.options import LockKeywords
+
+EXIT_CODE_MAX: Final = 255
+
+
+@click.command(
+    short_help="Run a command while holding a lock.",
+    context_settings={"allow_interspersed_args": False},
+)
+@click.option("-n", "--nonblock", is_flag=True, help="Fail at once if the key is held.")
+@click.option(
+    "-w",
+    "--wait",
+    type=SecondsRange(min=0),
+    metavar="SEC",
+    help="Wait at most this long. Without -n and -w: as long as it takes.",
+)
+@click.option(
+    "-E",
+    "--conflict-exit-code",
+    type=click.IntRange(0, EXIT_CODE_MAX),
+    default=exit_codes.CONFLICT,
+    show_default=True,
+    metavar="CODE",
+    help="The exit code when the key is held, or was for all of -w.",
+)
+@click.option(
+    "-q", "--quiet", is_flag=True, help="Print nothing when the key is held; see the exit code."
+)
+@ttl_option(
+    "How long the lock is kept if this process is killed. It is renewed while the command runs."
+)
+@grace_option("When the lock is lost: how long between SIGTERM and SIGKILL for the command.")
+@click.option(
+    "--owner", metavar="TEXT", help="How others see the holder (host:process id by default)."
+)
+@click.option(
+    "--shared", is_flag=True, help="Share KEY with other --shared holders; exclusive ones wait."
+)
+@click.option(
+    "--holders",
+    type=click.IntRange(1, wire.LIMIT_MAX),
+    metavar="N",
+    help="At most N holders at once (a semaphore). All must give the same N; there is no fence.",
+)
+@click.option(
+    "--on-unclean",
+    type=click.Choice(["grant", "delay", "refuse"]),
+    help="If this holder dies: grant KEY to the next one (default), do so after --delay, or refuse until `holdfast resolve`.",
+)
+@click.option(
+    "--delay",
+    type=SecondsRange(0.001, wire.DELAY_MS_MAX / 1000),
+    metavar="SEC",
+    help="How long KEY stays closed if this holder dies; implies --on-unclean=delay.",
+)
+@click.option(
+    "--unclean-on-error",
+    is_flag=True,
+    help="Treat a failure of COMMAND like the holder's death: it triggers --on-unclean and the next holder's --require-clean.",
+)
+@click.option(
+    "--require-clean",
+    is_flag=True,
+    help="Fail if the last hold expired, was forced, or failed with --unclean-on-error.",
+)
+@endpoints_option
+@click.argument("key")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
+def lock(
+    nonblock: bool,
+    wait: float | None,
+    conflict_exit_code: int,
+    quiet: bool,
+    ttl: float,
+    grace: float,
+    owner: str | None,
+    shared: bool,
+    holders: int | None,
+    on_unclean: Literal["grant", "delay", "refuse"] | None,
+    delay: float | None,
+    unclean_on_error: bool,
+    require_clean: bool,
+    endpoints: str,
+    key: str,
+    command: tuple[str, ...],
+) -> None:
+    """Acquire KEY, run COMMAND, release KEY.
+
+    \b
+      holdfast lock -n nightly-report -- ./report.sh
+      holdfast lock -w 30 -E 99 payments/1234/collect -- python collect.py 1234
+      holdfast lock --holders 3 psp -- python reconcile.py
+
+    COMMAND runs in a process group of its own, with HOLDFAST_LOCK (the key), HOLDFAST_TOKEN (the number of the grant),
+    HOLDFAST_FENCE (give it to the system that the lock protects, which must refuse a lower one; not set with --holders) and
+    HOLDFAST_DEADLINE (when the lock ends if renewals fail: seconds on CLOCK_BOOTTIME, the first number of
+    /proc/uptime). Signals are passed on to it; a signal before the lock is acquired ends the waiting.
+
+    The hold is recorded as failed unless COMMAND exits with 0 and was not asked to stop. HOLDFAST_PREVIOUS tells the next COMMAND
+    how the last hold ended: released, completed, failed, expired or forced; empty if unknown.
+
+    \b
+    Exit codes: that of COMMAND, or 128+n if signal n killed it; and:
+      1 (or -E)  the key is held (or was for all of -w), closed, in doubt, or done already; COMMAND was not run
+      2          wrong arguments, or no right to KEY; COMMAND was not run
+      69         no node answered, or none could, or a limit is reached; COMMAND was not run
+      75         the lock was lost; COMMAND was stopped (SIGTERM, after --grace SIGKILL)
+      126        COMMAND cannot be executed
+      127        COMMAND does not exist
+      128+n      signal n ended the waiting; COMMAND was not run
+    """
+    if nonblock and wait is not None:
+        raise click.UsageError("-n and -w exclude each other: -n does not wait at all")
+    if delay is not None and on_unclean not in (None, "delay"):
+        raise click.UsageError("--delay belongs to --on-unclean=delay")
+    if on_unclean == "delay" and delay is None:
+        raise click.UsageError("--on-unclean=delay needs --delay SEC")
+    options = LockKeywords()
+    if shared or holders is not None:
+        options["mode"] = "shared"
+    if holders is not None:
+        options["limit"] = holders
+    if delay is not None:
+        options |= {"on_unclean": "delay", "delay": delay}
+    elif on_unclean is not None:
+        options["on_unclean"] = on_unclean
+    if unclean_on_error:
+        options["unclean_on_error"] = True
+    if require_clean:
+        options["require_clean"] = True
+    arguments = parse_child_command(command)
+    request = LockRequest(
+        endpoints=endpoints,
+        key=key,
+        command=arguments,
+        wait=0.0 if nonblock else wait,
+        conflict_exit_code=conflict_exit_code,
+        ttl=ttl,
+        grace=grace,
+        owner=owner if owner is not None else default_owner(),
+        options=options,
+        quiet=quiet,
+    )
+    raise click.exceptions.Exit(asyncio.run(run_under_lock(request)))

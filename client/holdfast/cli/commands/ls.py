@@ -1,0 +1,49 @@
+"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+
+from __future__ import annotations
+
+import shlex
+
+import click
+
+import holdfast
+from holdfast.cli.connection import connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.options import json_option, pagination_options
+from holdfast.cli.output import create_console, create_table, print_json, print_notice
+from holdfast.reading.escaping import escaped
+
+
+@click.command(short_help="The locks that are held or waited for.")
+@click.argument("prefix", default="")
+@pagination_options
+@endpoints_option
+@json_option
+def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:
+    """List the locks whose keys begin with PREFIX (all of them without it), in the order of their keys."""
+    page = run_async(_list_locks(endpoints, prefix, limit, after))
+    if as_json:
+        print_json(page.raw)
+        return
+    table = create_table(
+        "KEY", "TOKEN", "OWNER", "LEFT", "WAITING", right_aligned={"LEFT", "WAITING"}
+    )
+    for lock in page.locks:
+        holder = lock.holders[0] if lock.holders else None
+        table.add_row(
+            escaped(lock.key),
+            str(holder.token) if holder else "-",
+            escaped(holder.owner or "-") if holder else "-",
+            f"{holder.remaining:.1f} s" if holder else "-",
+            str(lock.queue_length),
+        )
+    create_console().print(table)
+    if page.next is not None:
+        print_notice(f"there are more: --after {shlex.quote(page.next)}")
+
+
+async def _list_locks(
+    endpoints: str, prefix: str, limit: int, after: str | None
+) -> holdfast.LockPage:
+    async with connect(endpoints) as client:
+        return await client.list_locks(prefix, limit=limit, after=after)

@@ -1,0 +1,105 @@
+"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+import holdfast
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.connection import ENDPOINTS_DEFAULT, connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.options import json_option
+from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
+
+
+@click.command(short_help="How the cluster is: who leads, who answers, who lags.")
+@click.option("--watch", "-w", is_flag=True, help="Look again and again, with rates, until Ctrl-C.")
+@click.option(
+    "--seconds",
+    type=SecondsRange(0.1, 3600),
+    default=1.0,
+    show_default=True,
+    help="Between two looks, with --watch.",
+)
+@click.option("--rounds", type=click.IntRange(1), help="Stop after so many looks, with --watch.")
+@endpoints_option
+@json_option
+def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
+    """Ask every node how it sees the cluster.
+
+    \b
+    Exit codes: 0 some node knows a leader; 69 none does, or none answered: no lock can be granted now.
+    """
+    if watch:
+        from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
+
+        if not run_async(watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)):
+            raise click.exceptions.Exit(exit_codes.UNREACHABLE)
+        return
+    views = run_async(_fetch_statuses(endpoints))
+    responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
+    best = max(
+        responses.values(),
+        key=lambda view: (view.leader is not None, view.term, view.leader == view.node),
+        default=None,
+    )
+    if as_json:
+        print_json(_status_json(views, best))
+    else:
+        _print_status(views, best)
+    if best is None or best.leader is None:
+        to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
+        print_notice(
+            f"no node answered{to_do}"
+            if best is None
+            else "no leader: the nodes that answer have not elected one"
+        )
+        raise click.exceptions.Exit(exit_codes.UNREACHABLE)
+
+
+StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
+
+
+async def _fetch_statuses(endpoints: str) -> StatusByUrl:
+    async with connect(endpoints) as client:
+        return await client.statuses()
+
+
+def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[str, Any]:
+    return {
+        "leader": best.leader if best else None,
+        "term": best.term if best else None,
+        "endpoints": {
+            url: view.raw if isinstance(view, holdfast.ClusterInfo) else {"error": str(view)}
+            for url, view in views.items()
+        },
+    }
+
+
+def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None:
+    if best is not None:
+        print_line(f"leader {best.leader or 'unknown'}, term {best.term}")
+    table = create_table("ENDPOINT", "NODE", "STATE", "APPLIED", "COMMITTED")
+    members = {} if best is None else {node.name: node for node in best.nodes}
+    names = {node.http: name for name, node in members.items()}
+    for url, view in views.items():
+        if isinstance(view, holdfast.ClusterInfo):
+            state = next((node.state for node in view.nodes if node.name == view.node), "unknown")
+            if best is not None and best.leader is not None and view.node not in members:
+                state = "no member"
+            numbers = (str(view.applied_index), str(view.commit_index))
+            table.add_row(url, view.node, state, *numbers)
+            members.pop(view.node, None)
+        else:
+            name = names.get(url, "-")
+            table.add_row(url, name, "unreachable", "-", "-")
+            members.pop(name, None)
+    for node in members.values():  # nobody asked them: what the best informed node says of them
+        table.add_row(node.http or "-", node.name, node.state, "-", "-")
+    create_console().print(table)
+    for view in views.values():
+        if isinstance(view, holdfast.HoldfastError):
+            print_notice(str(view))

@@ -1,0 +1,80 @@
+"""`ui`: opens the console of a node that answers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import webbrowser
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.admin_api import describe_request_error, open_http_session, parse_node_urls
+from holdfast.cli.connection import endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.output import fail, print_line
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    import aiohttp
+
+
+PROBE_TIMEOUT_SECONDS: Final = 3.0
+
+
+@click.command(short_help="Open the console: who holds what, who waits, what to do.")
+@click.argument("key", required=False)
+@click.option("--print", "only_print", is_flag=True, help="Print the address and open nothing.")
+@endpoints_option
+def ui(key: str | None, only_print: bool, endpoints: str) -> None:
+    """Open the web page of a node, at KEY if one is given, and print its address.
+
+    A node that knows a leader is preferred. On a machine without a screen, nothing is opened.
+
+    \b
+    Exit codes: 0 the address was printed; 1 the console is turned off; 69 no node answered.
+    """
+    addresses = parse_node_urls(endpoints)
+    found, errors = run_async(_probe_consoles(addresses))
+    if not found:
+        fail(f"no node answered: {errors[0]}", exit_codes.UNREACHABLE)
+    statuses = [status for _, status in found]
+    if 200 not in statuses:
+        fail("the console is turned off (console in cluster.yml)", exit_codes.FAILED)
+    url = found[statuses.index(200)][0] + "/ui/"
+    if key is not None:
+        url += f"#/lock/{quote(key, safe='')}"
+    print_line(url)
+    if not only_print and has_display(sys.platform, os.environ):
+        webbrowser.open(url)
+
+
+async def _probe_consoles(addresses: tuple[str, ...]) -> tuple[list[tuple[str, int]], list[str]]:
+    """Each node that answers, and the status of its console; first those that know a leader. And why the others did not."""
+    import aiohttp
+
+    timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT_SECONDS)
+    async with open_http_session(timeout) as http:
+        found = await asyncio.gather(*(_probe_console(http, address) for address in addresses))
+    reachable = [each for each in found if not isinstance(each, str)]
+    errors = [each for each in found if isinstance(each, str)]
+    return [each[1:] for each in sorted(reachable, key=lambda each: not each[0])], errors
+
+
+async def _probe_console(http: aiohttp.ClientSession, address: str) -> tuple[bool, str, int] | str:
+    import aiohttp
+
+    try:
+        async with http.get(f"{address}/readyz") as ready, http.get(f"{address}/ui/") as page:
+            return ready.status == 200, address, page.status
+    except (aiohttp.ClientError, TimeoutError) as error:
+        return describe_request_error(address, error)
+
+
+def has_display(platform: str, environ: Mapping[str, str]) -> bool:
+    """Without one, Python would start a browser for terminals, which cannot show the page."""
+    return platform == "darwin" or any(map(environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))

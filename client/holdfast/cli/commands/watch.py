@@ -1,0 +1,109 @@
+"""`watch`: prints events as they happen, one line each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import stat
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+import holdfast
+from holdfast.cli.connection import connect, endpoints_option
+from holdfast.cli.errors import run_async
+from holdfast.cli.formatting import format_record
+from holdfast.cli.options import json_option
+from holdfast.cli.output import print_json, print_line, print_notice
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@click.command(short_help="Follow what happens.")
+@click.argument("prefix", default="")
+@click.option("--after", type=click.IntRange(0), metavar="REVISION", help="Begin after this one.")
+@click.option(
+    "--restart",
+    is_flag=True,
+    help="If events were dropped before they were printed, say so and continue.",
+)
+@endpoints_option
+@json_option
+def watch(prefix: str, after: int | None, restart: bool, endpoints: str, as_json: bool) -> None:
+    """Follow what happens to the keys that begin with PREFIX (all of them without it), without gaps, through any node that answers.
+
+    Without --after: from now on. --json: one object a line; its `revision` is what --after takes.
+
+    \b
+    Exit codes: 1 events that were not seen were dropped (without --restart); 69 no node answered; 130 ended by Ctrl-C.
+    """
+    run_async(_watch_until_pipe_closes(endpoints, prefix, after, restart, as_json))
+
+
+async def _watch_until_pipe_closes(
+    endpoints: str, prefix: str, after: int | None, restart: bool, as_json: bool
+) -> None:
+    with _cancel_on_closed_pipe():
+        await _print_events(endpoints, prefix, after, restart, as_json)
+
+
+@contextlib.contextmanager
+def _cancel_on_closed_pipe() -> Iterator[None]:
+    """`holdfast watch | head -n 1` ends with `head`. Without this it would end with the next event, which may never come. Raises
+    BrokenPipeError, as writing does."""
+    pipe = _stdout_pipe_descriptor()
+    task = asyncio.current_task()
+    if pipe is None or task is None:
+        yield
+        return
+    loop = asyncio.get_running_loop()
+    is_closed = False
+
+    def closed() -> None:
+        nonlocal is_closed
+        is_closed = True
+        loop.remove_reader(pipe)
+        task.cancel()
+
+    # The end of a pipe that is written to has nothing to read: it becomes readable when the other end is closed.
+    loop.add_reader(pipe, closed)
+    try:
+        yield
+    except asyncio.CancelledError:
+        if not is_closed:
+            raise
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from None
+    finally:
+        loop.remove_reader(pipe)
+
+
+def _stdout_pipe_descriptor() -> int | None:
+    """The descriptor of standard output, if it is a pipe."""
+    try:
+        output = sys.stdout.fileno()
+        return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None
+    except (OSError, ValueError):  # closed, or replaced by an object without a descriptor
+        return None
+
+
+async def _print_events(
+    endpoints: str, prefix: str, after: int | None, restart: bool, as_json: bool
+) -> None:
+    async with (
+        connect(endpoints) as client,
+        client.watch(prefix, after=after, restart=restart) as events,
+    ):
+        print_notice(f"watching, from revision {events.revision} on")
+        async for event in events:
+            if isinstance(event, holdfast.Restarted):
+                print_notice(f"events were dropped; going on from revision {event.revision}")
+                if as_json:
+                    print_json({"kind": "restarted", "revision": event.revision})
+            elif as_json:
+                print_json(event.raw)
+            else:
+                print_line(format_record(event))

@@ -1,0 +1,124 @@
+"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Final
+
+import click
+
+import holdfast
+from holdfast.cli import exit_codes
+from holdfast.cli.options import CommandFunction
+from holdfast.cli.output import fail
+from holdfast.connection.credentials import (
+    ENV_BEARER,
+    ENV_BEARER_FILE,
+    ENV_CA_FILE,
+    ENV_CERTIFICATE_FILE,
+    ENV_KEY_FILE,
+    Credentials,
+    credentials_of,
+)
+from holdfast.stores.address import parse_store
+
+ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
+"""The cluster that `holdfast up` starts where there is no cluster.yml."""
+REQUEST_TIMEOUT_SECONDS: Final = 5.0
+"""A person waits for the answer: long enough for an election, short enough not to look hung."""
+
+
+_CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
+"""Where the options of what is shown to the nodes are kept, in the `meta` of the command's context."""
+
+_CREDENTIAL_OPTIONS: Final = (
+    ("--ca", "ca_file", ENV_CA_FILE, "PEM file of who signs the nodes' certificates."),
+    ("--cert", "certificate_file", ENV_CERTIFICATE_FILE, "PEM file: the certificate to show."),
+    ("--key", "key_file", ENV_KEY_FILE, "PEM file: the key of --cert, if it is not in there."),
+    ("--bearer-file", "token_file", ENV_BEARER_FILE, "File with the bearer token to show."),
+)
+
+
+def endpoints_option(command: CommandFunction) -> CommandFunction:
+    """--endpoints, and the credentials for the nodes there (see `load_credentials`). A bearer token is not an option, because all users
+    of a machine can see the arguments of each command."""
+    for name, keyword, variable, help_text in reversed(_CREDENTIAL_OPTIONS):
+        command = click.option(
+            name,
+            keyword,
+            envvar=variable,
+            show_envvar=True,
+            type=click.Path(exists=True, dir_okay=False),
+            expose_value=False,
+            callback=_store_credential_option,
+            help=help_text,
+        )(command)
+    return click.option(
+        "--endpoints",
+        envvar="HOLDFAST_ENDPOINTS",
+        default=ENDPOINTS_DEFAULT,
+        show_envvar=True,
+        metavar="URLS",
+        help="The nodes, separated by commas; any of them will do. Without it, those of `holdfast up`. Or another store: "
+        "sqlite:///locks.db, redis://host, ...",
+    )(command)
+
+
+def _store_credential_option(
+    context: click.Context, option: click.Parameter, value: str | None
+) -> None:
+    if option.name is not None:
+        context.meta.setdefault(_CREDENTIALS_META_KEY, {})[option.name] = value
+
+
+def load_credentials() -> Credentials:
+    """What the command that runs now shows to nodes. Exits with a sentence when a file cannot be used."""
+    credentials = click.get_current_context().meta.get(_CREDENTIALS_META_KEY, {})
+    try:
+        return credentials_of(token=os.environ.get(ENV_BEARER), **credentials)
+    except ValueError as error:
+        fail(str(error), exit_codes.USAGE)
+
+
+def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
+    """A client for one command. Exits with a sentence when `endpoints` is no address, or one that makes no sense here."""
+    if endpoints.strip().startswith("memory:"):
+        fail(
+            "--endpoints: locks in memory end with this command, and no other process sees them; use a file (sqlite:///locks.db)",
+            exit_codes.USAGE,
+        )
+    try:
+        is_cluster = parse_store(endpoints) is None
+        credentials = load_credentials() if is_cluster else Credentials()
+        return holdfast.connect(
+            endpoints, ttl=ttl, owner=owner, timeout=REQUEST_TIMEOUT_SECONDS, **credentials.keywords
+        )
+    except (ValueError, ModuleNotFoundError, holdfast.HoldfastError) as error:
+        fail(f"--endpoints: {error}", exit_codes.USAGE)
+
+
+def require_cluster_address(endpoints: str) -> None:
+    """For commands about nodes: another store than a cluster has none. What is no address at all is told by whoever reads it."""
+    try:
+        is_store = parse_store(endpoints) is not None
+    except ModuleNotFoundError:
+        is_store = True  # of a kind whose extra is not installed
+    except ValueError:
+        return
+    if is_store:
+        fail(
+            "--endpoints: this is about the nodes of a cluster, and a store has none",
+            exit_codes.USAGE,
+        )
+
+
+def connect_cluster(endpoints: str) -> holdfast.AsyncClient:
+    """The same, for commands about nodes."""
+    require_cluster_address(endpoints)
+    return connect(endpoints)
+
+
+def default_owner() -> str:
+    """What others see as the holder: enough to find the process, nothing about the person."""
+    return f"{socket.gethostname()}:{os.getpid()}"

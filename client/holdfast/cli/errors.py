@@ -1,0 +1,70 @@
+"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+import holdfast
+from holdfast.cli import exit_codes
+from holdfast.cli.output import fail, print_notice
+from holdfast.connection.credentials import ENV_BEARER
+from holdfast.extras import install_command
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Iterator
+
+Result = TypeVar("Result")
+
+_AUTHENTICATION_HINT: Final = (
+    "the cluster asks who calls, and your credential is missing or unknown: "
+    f"give --bearer-file FILE or --cert FILE ({ENV_BEARER} in the environment)"
+)
+
+
+def run_async(main: Coroutine[Any, Any, Result]) -> Result:
+    """Run a command's coroutine; what the cluster refused becomes a sentence and an exit code."""
+    try:
+        return asyncio.run(main)
+    except holdfast.HoldfastError as error:
+        raise click.exceptions.Exit(report_error(error)) from error
+
+
+def report_error(error: holdfast.HoldfastError) -> int:
+    """Say what went wrong; the exit code that goes with it."""
+    if isinstance(error, holdfast.NotAllowed) and error.code == Code.UNAUTHENTICATED:
+        print_notice(f"{error.code}: {_AUTHENTICATION_HINT}")
+    else:
+        print_notice(str(error) or type(error).__name__)
+    if isinstance(error, holdfast.BadRequest):
+        return exit_codes.USAGE
+    if isinstance(error, holdfast.LockLost | holdfast.SessionLost):
+        return exit_codes.LOST
+    if isinstance(error, holdfast.Unreachable | holdfast.UnknownOutcome):
+        return exit_codes.UNREACHABLE
+    return exit_codes.FAILED
+
+
+@contextlib.contextmanager
+def fail_on(error_type: type[Exception]) -> Iterator[None]:
+    """Print an exception of the given type and exit with code 1."""
+    try:
+        yield
+    except error_type as error:
+        fail(str(error), exit_codes.FAILED)
+
+
+@contextlib.contextmanager
+def require_extras(extras: str, feature: str = "this command") -> Iterator[None]:
+    """Turn a failed import into a usage error that names the package extras to install."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        fail(
+            f"{feature} needs {error.name}, which is not installed. Install it with: {install_command(extras)}",
+            exit_codes.USAGE,
+        )

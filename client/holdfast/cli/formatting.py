@@ -1,0 +1,116 @@
+"""Locks and records in words. Pure: values in, lines out."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import holdfast
+
+
+def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
+    """An owner, or the public name of its session."""
+    session = f"session {session_ref or 'unknown'}"
+    where = session if context is None else f"{session}, {context}"
+    return f"{owner} ({where})" if owner else where
+
+
+def format_mode(mode: str, limit: int | None) -> str:
+    """How many may hold it."""
+    if limit is not None:
+        return f"as one of {limit} "
+    return "" if mode == "exclusive" else f"{mode} "
+
+
+def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
+    """One key: its holders, its queue, and what is remembered of it."""
+    if lock.closed is not None:
+        yield f"{lock.key}: {format_closure(lock.closed)}"
+    elif not lock.holders:
+        yield f"{lock.key}: nobody holds it"
+    for holder in lock.holders:
+        name = format_owner(holder.owner, holder.session_ref, holder.context)
+        left = f"for another {holder.remaining:.1f} s unless renewed"
+        kind = format_mode(holder.mode, holder.limit)
+        yield f"{lock.key}: held {kind}with token {holder.token} by {name}, {left}"
+    for place, waiter in enumerate(lock.waiters, start=1):
+        also = [other for other in waiter.keys if other != lock.key]
+        together = f", together with {', '.join(also)}" if also else ""
+        name = format_owner(waiter.owner, waiter.session_ref, waiter.context)
+        kind = format_mode(waiter.mode, waiter.limit)
+        yield f"  {place}. waits: {kind}{name}, for another {waiter.remaining_wait:.1f} s{together}"
+    more = lock.queue_length - len(lock.waiters)
+    if more > 0:
+        yield f"  and {more} more"
+    if lock.checkpoint is not None:
+        yield f"  checkpoint of token {lock.checkpoint.token}: {lock.checkpoint.value}"
+    if lock.previous is not None:
+        yield f"  before: {format_previous_hold(lock.previous)}"
+
+
+def describe_end(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
+    """Return how a hold ended, in one word. The API reports a failed hold as released."""
+    return "failed" if hold.failed else hold.ended or ""
+
+
+def format_resolve_command(key: str, token: int | None) -> str:
+    """Return the command line that reopens a key, quoted for a shell."""
+    return (
+        f"holdfast resolve {shlex.quote(key)} --token {token or '...'} --reason ... --operator ..."
+    )
+
+
+def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
+    """Yield the ways to settle a key that is in doubt."""
+    command = format_resolve_command(closed.key, closed.token)
+    yield "If the key belongs to a `once` function with `recover`, the next call settles it: redeliver the message."
+    yield "Otherwise, check whether the work was done, and resolve the key:"
+    yield f"  done, store its result:  {command} --result TEXT  (JSON for `once`)"
+    yield f"  not done, run it again:  {command}"
+
+
+def format_closure(closed: holdfast.Closure) -> str:
+    """Why a key is closed."""
+    left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
+    if closed.by == "done":
+        return f"done (token {closed.token}), remembered{left}: {closed.result}"
+    if closed.by == "in_doubt":
+        return f"in doubt: its last hold (token {closed.token}) {describe_end(closed)}; closed until it is recovered or resolved"
+    return f"closed{left}: its last hold (token {closed.token}) {describe_end(closed)}"
+
+
+def format_previous_hold(previous: holdfast.Previous) -> str:
+    """How the last hold ended."""
+    floor = "" if previous.floor is None else f", floor {previous.floor}"
+    resolved = ", resolved" if previous.resolved else ""
+    return f"token {previous.token}, {describe_end(previous)}{floor}{resolved}"
+
+
+def format_record(record: holdfast.Record) -> str:
+    """One thing that happened. The time is the leader's, for people."""
+    words = [record.at.isoformat(timespec="milliseconds"), record.kind, f"token {record.token}"]
+    words.append(", ".join(record.keys))
+    if record.owner is not None:
+        words.append(f"by {record.owner}")
+    if record.kind == "granted":
+        kind = format_mode(record.mode or "exclusive", record.limit).strip()
+        words += [kind] if kind else []
+        words.append(f"after {record.waited or 0.0:.3f} s")
+    if record.kind == "resolved":
+        words.append("marked done" if record.marked_done else "reopened")
+    elif record.ended is not None:
+        words.append(describe_end(record))
+    if record.held is not None:
+        words.append(f"after {record.held:.3f} s")
+    if record.operator is not None:
+        words.append(f"operator {record.operator}: {record.reason}")
+    return "  ".join(words)
+
+
+def format_late_write(late: holdfast.LateWrite) -> str:
+    """A write that a resource has refused. The time is the node's, for people."""
+    when = late.at.isoformat(timespec="milliseconds")
+    return f"{when}  late write refused  fence {late.fence}  {late.key}  the resource had seen fence {late.highest}"

@@ -1,0 +1,218 @@
+"""`lock` and `elect`: run a command while holding a lock. Options and exit codes follow flock(1).
+
+Rule: the command never runs without the lock. It is started after the grant and stopped when the lock is lost; in all other cases
+its own exit status is returned. Messages go to standard error, because standard output belongs to the command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import signal
+import sys
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+import holdfast
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.child import SignalRelay, run_child
+from holdfast.cli.connection import connect
+from holdfast.cli.errors import report_error
+from holdfast.cli.formatting import describe_end, format_resolve_command
+from holdfast.cli.options import CommandFunction
+from holdfast.cli.output import print_notice
+from holdfast.options import LockKeywords
+from holdfast.runtime.boot_clock import boot_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+TTL_SECONDS_DEFAULT: Final = 10.0
+GRACE_SECONDS_DEFAULT: Final = 5.0
+"""Between SIGTERM and SIGKILL when the lock is lost; what `consul lock` gives."""
+GRACE_SECONDS_MAX: Final = 24 * 3600.0
+WAIT_NOTICE_SECONDS: Final = 2.0
+"""After this time a person at a terminal is told that the command waits. Else it looks as if it hung."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockRequest:
+    """What the options of one `holdfast lock` ask for. `wait`: seconds, None: as long as it takes."""
+
+    endpoints: str
+    key: str
+    command: tuple[str, ...]
+    wait: float | None
+    conflict_exit_code: int
+    ttl: float
+    grace: float
+    owner: str
+    options: LockKeywords = field(default_factory=LockKeywords)
+    """The other arguments of `client.lock`."""
+    quiet: bool = False
+    """Print nothing if the key is held; the exit code is enough."""
+
+
+def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+    """`help_text`: the help text."""
+    return click.option(
+        "--ttl",
+        type=SecondsRange(wire.TTL_MS_MIN / 1000, wire.TTL_MS_MAX / 1000),
+        default=TTL_SECONDS_DEFAULT,
+        show_default=True,
+        metavar="SEC",
+        help=help_text,
+    )
+
+
+def grace_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+    """`help_text`: the help text."""
+    return click.option(
+        "--grace",
+        type=SecondsRange(0, GRACE_SECONDS_MAX),
+        default=GRACE_SECONDS_DEFAULT,
+        show_default=True,
+        metavar="SEC",
+        help=help_text,
+    )
+
+
+def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
+    if command[0] != "--":
+        if command[0].startswith("-"):
+            raise click.UsageError(
+                f"options stand before the key: {command[0]} is read as the command"
+            )
+        return command
+    if len(command) == 1:
+        raise click.UsageError("there is no command to run after --")
+    return command[1:]
+
+
+async def run_under_lock(request: LockRequest) -> int:
+    interrupted_by: list[signal.Signals] = []
+    ended: list[int] = []
+
+    def interrupted(number: signal.Signals) -> None:
+        interrupted_by.append(number)
+        work.cancel()
+
+    with SignalRelay(interrupted) as relay:
+        work = asyncio.ensure_future(_acquire_and_run(request, relay, ended))
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if not interrupted_by:
+                raise
+            return ended[-1] if ended else 128 + interrupted_by[0]
+
+
+async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list[int]) -> int:
+    """The exit code. Cancelled while it waits: the client withdraws the request, so that nothing is left in the queue. `ended` gets
+    the exit code as soon as the command has decided it: a signal may cut the release short, and that changes nothing."""
+
+    def stopping() -> None:
+        print_notice(f"lost the lock {request.key!r}; stopping the command")
+        ended.append(exit_codes.LOST)
+
+    options: LockKeywords = {**request.options, "wait": request.wait}
+    notice_timer = asyncio.get_running_loop().call_later(
+        WAIT_NOTICE_SECONDS, _print_wait_notice, request
+    )
+    try:
+        async with (
+            connect(request.endpoints, ttl=request.ttl, owner=request.owner) as client,
+            _untyped_lock_method(client)(request.key, **options) as grant,
+        ):
+            notice_timer.cancel()
+            environment = _build_child_environment(request.key, grant)
+            status = await run_child(
+                request.command, environment, relay, grace=request.grace, stopping=stopping
+            )
+            # A command that is asked to stop may clean up and exit with 0 without having finished its work.
+            if status != 0 or relay.stop_forwarded:
+                grant.mark_failed()
+            ended.append(exit_codes.from_child_status(status))
+            return ended[-1]
+    except OSError as error:
+        print_notice(
+            f"cannot run {request.command[0]!r} under {request.key!r}: {error.strerror}{_shell_hint(request.command)}"
+        )
+        return (
+            exit_codes.NOT_FOUND
+            if isinstance(error, FileNotFoundError)
+            else exit_codes.NOT_EXECUTABLE
+        )
+    except holdfast.NotAcquired as error:
+        if not request.quiet or isinstance(error, holdfast.InDoubt):
+            print_notice(_describe_conflict(request.key, error))
+        return request.conflict_exit_code
+    except holdfast.HoldfastError as error:
+        code = _avoid_conflict_exit_code(error, report_error(error))
+        # Only a lost lock replaces the command's own exit code. A release without response does not undo its work.
+        return ended[-1] if ended and not isinstance(error, holdfast.LockLost) else code
+    finally:
+        notice_timer.cancel()
+
+
+def _print_wait_notice(request: LockRequest) -> None:
+    """Only a person can do something about it: not cron, and no log."""
+    if sys.stderr.isatty() and not request.quiet:
+        show_command = f"holdfast show {shlex.quote(request.key)}"
+        print_notice(
+            f"waiting for {request.key!r} (Ctrl-C ends it); to see who holds it: {show_command}"
+        )
+
+
+def _avoid_conflict_exit_code(error: holdfast.HoldfastError, code: int) -> int:
+    """A script that goes on because the key is held elsewhere must not do so for a wrong token: then nobody would do the work."""
+    if code != exit_codes.CONFLICT:
+        return code
+    return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
+
+
+def _shell_hint(command: tuple[str, ...]) -> str:
+    """`consul lock` gives its one argument to a shell."""
+    is_line = len(command) == 1 and " " in command[0]
+    return "; for a line of shell, write: -- sh -c '...'" if is_line else ""
+
+
+def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast.Lock[Any]]:
+    """`client.lock`, for keywords that are not known in advance."""
+    return client.lock
+
+
+def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
+    deadline = boot_seconds() + grant.remaining()
+    fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
+    return {
+        **os.environ,
+        **fence,
+        "HOLDFAST_LOCK": key,
+        "HOLDFAST_TOKEN": str(grant.token),
+        "HOLDFAST_DEADLINE": f"{deadline:.3f}",
+        "HOLDFAST_PREVIOUS": "" if grant.previous is None else describe_end(grant.previous),
+    }
+
+
+def _describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
+    if isinstance(error, holdfast.AlreadyDone):
+        return f"{error}: {error.result}"
+    if isinstance(error, holdfast.InDoubt):
+        command_line = format_resolve_command(
+            key, None if error.closed is None else error.closed.token
+        )
+        return f"{error}. To run the work again: {command_line} (if it was done, add --result TEXT)"
+    if isinstance(error, holdfast.KeyClosed):
+        return str(error)
+    if not error.holders:
+        return f"{key!r} was not acquired: {error.code}"
+    holder = error.holders[0]
+    owner = holder.owner or f"session {holder.session_ref or 'unknown'}"
+    return f"{key!r} is held by {owner} (token {holder.token}), for another {holder.remaining:.1f} s unless renewed"

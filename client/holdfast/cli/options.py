@@ -1,0 +1,51 @@
+"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeVar
+
+import click
+
+from holdfast import wire
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
+
+
+def json_option(command: CommandFunction) -> CommandFunction:
+    return click.option("--json", "as_json", is_flag=True, help="Answer in JSON, for scripts.")(
+        command
+    )
+
+
+def pagination_options(command: CommandFunction) -> CommandFunction:
+    """--limit and --after of a list of keys."""
+    after = click.option(
+        "--after", metavar="KEY", help="Continue after this key (where the last list ended)."
+    )
+    limit = click.option(
+        "--limit",
+        type=click.IntRange(1, wire.LIST_LIMIT_MAX),
+        default=100,
+        show_default=True,
+        help="How many at most.",
+    )
+    return limit(after(command))
+
+
+def operator_option(command: CommandFunction) -> CommandFunction:
+    return click.option(
+        "--operator",
+        required=True,
+        envvar="HOLDFAST_OPERATOR",
+        show_envvar=True,
+        metavar="NAME",
+        help="Who does it.",
+    )(command)
+
+
+def reason_option(command: CommandFunction) -> CommandFunction:
+    return click.option("--reason", required=True, metavar="TEXT", help="Why.")(command)

@@ -1,0 +1,170 @@
+"""`status --watch`: the status of the cluster, repeated until Ctrl-C.
+
+Rule: an error (no leader, no node) is shown, and never ends the command. On a terminal the same table is drawn again; elsewhere
+each round is one line, or one line of JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+import holdfast
+from holdfast.cli.connection import connect_cluster
+from holdfast.cli.output import create_console, create_table, print_json, print_line
+from holdfast.cli.rounds import collect_reports, has_quorum
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
+
+
+async def watch_status(
+    endpoints: str, *, seconds: float, rounds: int | None, as_json: bool
+) -> bool:
+    """Whether locks could be granted, as of the last round. `rounds` None: until it is cancelled."""
+    screen = create_console()
+    can_grant, number = False, 0
+    async with connect_cluster(endpoints) as client:
+        with contextlib.ExitStack() as stack:
+            live = None
+            if screen.is_terminal and not as_json:
+                live = stack.enter_context(Live(console=screen, auto_refresh=False))
+            before: ReportsByUrl = {}
+            while rounds is None or number < rounds:
+                if number:
+                    await asyncio.sleep(seconds)
+                number += 1
+                now = await client.reports()
+                can_grant = find_report_with_leader(now) is not None and has_quorum(
+                    collect_reports(now)
+                )
+                if as_json:
+                    print_json(status_to_json(before, now))
+                elif live is not None:
+                    live.update(build_status_table(before, now), refresh=True)
+                else:
+                    print_line(format_status_line(before, now))
+                before = now
+    return can_grant
+
+
+def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
+    """Of the highest term, the node that says who leads."""
+    known = [each for each in collect_reports(responses).reports if each.leader is not None]
+    return max(known, key=lambda report: int(report.raw["term"]), default=None)
+
+
+def counter_rate(before: ReportsByUrl, now: ReportsByUrl, name: str) -> float | None:
+    """Per second, over the whole cluster. Every node that has applied the log knows it. None: not known yet."""
+    for url, report in now.items():
+        earlier = before.get(url)
+        if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
+            seconds = report.clock - earlier.clock
+            more = report.raw["locks"][name] - earlier.raw["locks"][name]
+            if seconds > 0 and more >= 0:  # else it was restarted, and has not caught up
+                return float(more / seconds)
+    return None
+
+
+def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
+    """What is true of the cluster as a whole."""
+    informed = find_report_with_leader(now)
+    if not collect_reports(now).reports:
+        return "no node answers"
+    if not has_quorum(collect_reports(now)):
+        return "no majority of the nodes is up: nothing is granted"
+    if informed is None:
+        return "no leader: nothing is granted"
+    freshest = max(
+        collect_reports(now).reports, key=lambda report: int(report.raw["applied_index"])
+    )
+    locks = freshest.raw["locks"]
+    parts = [
+        f"leader {informed.leader}, term {informed.raw['term']}",
+        f"{locks['sessions']} sessions, {locks['holds']} holds, {locks['waiters']} waiters",
+    ]
+    rates = [
+        f"{per_second:.1f} {what}/s"
+        for name, what in (("grants_total", "grants"), ("expired_total", "expired"))
+        if (per_second := counter_rate(before, now, name)) is not None
+    ]
+    return "; ".join([*parts, *([", ".join(rates)] if rates else [])])
+
+
+def format_status_line(before: ReportsByUrl, now: ReportsByUrl) -> str:
+    """For a log or a pipe."""
+    nodes = [
+        f"{each.node} {_format_state(each)} lag {_format_lag(each)}"
+        for each in collect_reports(now).reports
+    ]
+    nodes += [
+        f"{url} {summarize_error(error)}"
+        for url, error in collect_reports(now).errors_by_url.items()
+    ]
+    return "; ".join([format_summary(before, now), *nodes])
+
+
+def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
+    """For a terminal."""
+    table = create_table(
+        "NODE", "STATE", "TERM", "LAG", "APPLIED", "SYNC", "VERSION", "LEVEL", "ENDPOINT"
+    )
+    table.title = format_summary(before, now)
+    for url, response in now.items():
+        if isinstance(response, holdfast.NodeReport):
+            raw = response.raw
+            table.add_row(
+                Text(response.node),
+                _format_state(response),
+                str(raw["term"]),
+                _format_lag(response),
+                str(raw["applied_index"]),
+                f"{raw['syncs']['p99_us'] / 1000:.1f} ms",
+                Text(response.version),
+                str(raw["format_levels"]["current"]),
+                Text(url),
+            )
+        else:
+            table.add_row("-", Text(summarize_error(response), style="red"), *("-",) * 6, Text(url))
+    return table
+
+
+def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
+    """For scripts."""
+    informed = find_report_with_leader(now)
+    nodes: dict[str, Mapping[str, Any]] = {
+        url: response.raw if isinstance(response, holdfast.NodeReport) else {"error": str(response)}
+        for url, response in now.items()
+    }
+    return {
+        "leader": None if informed is None else informed.leader,
+        "term": None if informed is None else informed.raw["term"],
+        "grants_per_second": counter_rate(before, now, "grants_total"),
+        "expired_per_second": counter_rate(before, now, "expired_total"),
+        "endpoints": nodes,
+    }
+
+
+def summarize_error(error: holdfast.HoldfastError) -> str:
+    """In a word or two. A node that refuses to answer is not down."""
+    return error.code if isinstance(error, holdfast.Refused) and error.code else "unreachable"
+
+
+def _format_state(report: holdfast.NodeReport) -> str:
+    if report.leader is None:
+        return "no leader"
+    state = "leader" if report.leader == report.node else "follower"
+    return state if report.ready else f"{state}, not ready"
+
+
+def _format_lag(report: holdfast.NodeReport) -> str:
+    lag_ms = report.raw["lag_ms"]
+    return "unknown" if lag_ms is None else f"{lag_ms} ms"

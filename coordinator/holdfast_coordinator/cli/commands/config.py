@@ -1,0 +1,98 @@
+"""Which configuration a command reads, and `config`: the commands that write one and check one."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_json
+from holdfast_coordinator.cli.config_loading import (
+    CONFIG_FILE_NAME,
+    config_option,
+    handle_server_errors,
+    load_config,
+    print_warnings,
+    resolve_config_path,
+)
+from holdfast_coordinator.cli.local_nodes import list_local_nodes
+
+
+@click.group(short_help="Write a configuration, or look at one.")
+def config() -> None:
+    """Write a configuration, or look at one, without starting anything."""
+
+
+@config.command("init", short_help="Write a cluster.yml to begin with.")
+@click.argument(
+    "file",
+    default=CONFIG_FILE_NAME,
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="[FILE]",
+)
+@handle_server_errors()
+def init(file: Path) -> None:
+    """Write FILE (cluster.yml): three nodes on this machine, and a comment for each setting. `holdfast up` starts them.
+
+    \b
+    Exit codes: 0 written; 1 the file is there already, or cannot be written.
+    """
+    from holdfast_coordinator.config import default_file
+
+    try:
+        default_file.write(file)
+    except FileExistsError:
+        fail(f"{file} is there already, and was left as it is", exit_codes.FAILED)
+    except OSError as error:
+        fail(f"{file} cannot be written: {error.strerror}", exit_codes.FAILED)
+    option = "" if file == Path(CONFIG_FILE_NAME) else f" --config {shlex.quote(str(file))}"
+    click.echo(f"{file} is written: three nodes on this machine. Start them: holdfast up{option}")
+
+
+@config.command(
+    "check", short_help="Say whether cluster.yml is right, and if not, where it is wrong."
+)
+@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
+@config_option("The same; FILE comes first. Without both, cluster.yml.")
+@json_option
+@handle_server_errors()
+def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
+    """Read the configuration as a node would and say what it found. Nothing is started.
+
+    An error names its line and its path in the file. A setting that works, but is probably not meant, is a warning.
+
+    \b
+    Exit codes: 0 a node would start with it; 2 it would not, or there is no such file.
+    """
+    path = resolve_config_path(file or config_path)
+    loaded = load_config(path)
+    warnings = [*loaded.warnings, *loaded.check_certificates_here()]
+    nodes = list_local_nodes(loaded)
+    print_warnings(warnings)
+    if as_json:
+        names = [node.name for node in nodes]
+        payload = {
+            "cluster": loaded.cluster,
+            "nodes": names,
+            "survives": loaded.survives,
+            "ok": True,
+        }
+        print_json({**payload, "warnings": warnings})
+        return
+    click.echo(
+        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, {_format_fault_tolerance(loaded.survives)}"
+    )
+    for node in nodes:
+        addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)
+        click.echo(f"  {node.name}: {addresses}")
+
+
+def _format_node_count(nodes: int) -> str:
+    return "1 node" if nodes == 1 else f"{nodes} nodes"
+
+
+def _format_fault_tolerance(nodes: int) -> str:
+    return f"survives the loss of {nodes}" if nodes else "not available when a node is lost"

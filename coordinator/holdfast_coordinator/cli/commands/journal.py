@@ -1,0 +1,90 @@
+"""`journal verify` and `journal dump`: what a node's journal says, read offline. Changes nothing; the node may be running."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from holdfast.cli.errors import fail_on
+from holdfast.cli.options import CommandFunction, json_option
+from holdfast.cli.output import print_json, print_verified
+from holdfast_coordinator.cli.config_loading import handle_server_errors
+
+
+def _directory_argument(command: CommandFunction) -> CommandFunction:
+    return click.argument(
+        "directory",
+        metavar="DIR",
+        type=click.Path(exists=True, file_okay=False, path_type=Path),
+    )(command)
+
+
+@click.group(short_help="Look at a node's journal.")
+def journal() -> None:
+    """Look at the journal in a node's data directory without a node, and without changing it."""
+
+
+@journal.command("verify", short_help="Check a journal as a start would, and say what it holds.")
+@_directory_argument
+@json_option
+@handle_server_errors()
+def verify(directory: Path, as_json: bool) -> None:
+    """Check every byte of the journal in data directory DIR (such as data/n1), by the same code with which a node starts.
+
+    \b
+    Exit codes: 0 a node would start on it; 1 it would not: standard error has the file, the offset and what to do.
+    """
+    from holdfast_coordinator import journal_tool
+
+    with fail_on(journal_tool.CorruptJournalError):
+        found = journal_tool.verify(directory)
+    print_verified(directory, found, as_json=as_json)
+
+
+@journal.command("dump", short_help="Show the entries of a journal.")
+@_directory_argument
+@click.option("--from", "first", type=click.IntRange(1), help="The first index to show.")
+@click.option("--to", "last", type=click.IntRange(1), help="The last index to show.")
+@json_option
+@handle_server_errors()
+def dump(directory: Path, first: int | None, last: int | None, as_json: bool) -> None:
+    """Show the log entries in data directory DIR, oldest first, one a line (and one more for each operation).
+
+    Keys and owners are shown as they are; of a session's id, which is a secret, only the beginning. Entries that a snapshot
+    covers are no longer there. --json: one object a line.
+
+    \b
+    Exit codes: 0 shown; 1 the journal is damaged: standard error says where.
+    """
+    from holdfast_coordinator import journal_tool
+
+    with fail_on(journal_tool.CorruptJournalError):
+        for entry in journal_tool.dump(directory, first, last):
+            print_json(entry) if as_json else click.echo(_format_entry(entry))
+
+
+def _format_entry(entry: dict[str, Any]) -> str:
+    head = f"{entry['index']:>8}  term {entry['term']}"
+    match entry["type"]:
+        case "batch":
+            lines = [f"{head}  {entry['elapsed_ms']:>3} ms, {len(entry['operations'])} operations"]
+            lines += [
+                f"          {_format_operation(operation)}" for operation in entry["operations"]
+            ]
+            return "\n".join(lines)
+        case "node replaced":
+            return f"{head}  {entry['node']} has data directory {entry['directory']} from here on"
+        case "unknown":
+            return f"{head}  {entry['bytes']} bytes that this version cannot read"
+    return f"{head}  {entry['type']}"
+
+
+def _format_operation(operation: dict[str, Any]) -> str:
+    rest = " ".join(
+        f"{name}={value!r}"
+        for name, value in operation.items()
+        if name not in {"origin", "operation"}
+    )
+    return f"{operation['origin']}  {operation['operation']} {rest}".rstrip()

@@ -1,0 +1,219 @@
+"""`members`: shows which nodes belong to the cluster, and adds and removes some while the cluster serves.
+
+Rule: nothing is decided here. The leader refuses what is unsafe, and the command prints its reason. Waiting for a vote only reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from holdfast.cli import exit_codes
+from holdfast.cli.admin_api import (
+    AdminRequestError,
+    open_http_session,
+    parse_node_urls,
+    post_or_exit,
+)
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS, endpoints_option
+from holdfast.cli.errors import fail_on
+from holdfast.cli.options import json_option
+from holdfast.cli.output import (
+    create_console,
+    create_table,
+    fail,
+    print_json,
+    print_line,
+    print_notice,
+)
+from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
+from holdfast_coordinator.cli.membership import (
+    NO_LEADER_MESSAGE,
+    MembershipChangeError,
+    fetch_leader_view,
+    reconcile_over_http,
+)
+from holdfast_coordinator.cli.replacement import PollTimer, addresses_by_node, plan_replacement
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@click.group(invoke_without_command=True, short_help="Who belongs to the cluster; add, remove.")
+@endpoints_option
+@json_option
+@click.pass_context
+def members(context: click.Context, endpoints: str, as_json: bool) -> None:
+    """Show the members of the cluster: who votes, who learns, and how many log entries each lacks. `add` and `remove` change
+    them while the cluster serves, one node at a time.
+
+    \b
+    Exit codes: 0 shown; 69 no node answered, or none knows a leader.
+    """
+    if context.invoked_subcommand is not None:
+        return
+    view = asyncio.run(_fetch_view_or_exit(endpoints))
+    if view is None:
+        fail(f"{NO_LEADER_MESSAGE}; `holdfast status` tells of each", exit_codes.UNREACHABLE)
+    if as_json:
+        print_json(view)
+    else:
+        _print_members(view)
+
+
+@members.command("add", short_help="Add a node, which runs with an empty data directory.")
+@click.argument("node")
+@click.option("--raft", metavar="HOST:PORT", help="Where the other nodes reach it.")
+@click.option("--http", metavar="URL", help="Where callers reach it.")
+@config_option("Read both addresses from this file. Without it, cluster.yml.")
+@click.option(
+    "--wait",
+    "wait_seconds",
+    type=SecondsRange(0),
+    default=600.0,
+    show_default=True,
+    help="How many seconds NODE gets to catch up; 0: do not wait for its vote.",
+)
+@endpoints_option
+@json_option
+def add(
+    node: str,
+    raft: str | None,
+    http: str | None,
+    config_path: Path | None,
+    wait_seconds: float,
+    endpoints: str,
+    as_json: bool,
+) -> None:
+    """Add NODE to the cluster while it serves. Start NODE first, with an empty data directory and a cluster.yml that names it and
+    the present nodes. It gets everything from the leader, and votes once it has caught up.
+
+    \b
+    Exit codes: 0 it votes (--wait 0: it belongs, and learns); 1 refused, standard error says why, or it has not caught up in
+                time, and goes on; 2 wrong arguments; 69 no node answered, or none knows a leader.
+    """
+    if raft is None or http is None:
+        config = load_config(resolve_config_path(config_path))
+        addresses = plan_replacement(config, node, frozenset()).addresses[node]
+        raft, http = raft or addresses.raft, http or addresses.http
+    asyncio.run(post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http}))
+    votes = False
+    if wait_seconds:
+        print_notice(f"{node} belongs to the cluster, and catches up")
+        votes = asyncio.run(_wait_until_voter(endpoints, node, wait_seconds))
+    if as_json:
+        print_json({"added": node, "votes": votes})
+    else:
+        click.echo(f"{node} votes" if votes else f"{node} belongs to the cluster, and learns")
+    if wait_seconds and not votes:
+        fail(
+            f"{node} does not vote yet; it goes on to catch up: holdfast members", exit_codes.FAILED
+        )
+
+
+@members.command("remove", short_help="Remove a node, which may be gone already.")
+@click.argument("node")
+@endpoints_option
+@json_option
+def remove(node: str, endpoints: str, as_json: bool) -> None:
+    """Remove NODE from the cluster while it serves; stop it afterwards. It is refused if the others could then decide nothing. If
+    NODE leads, another node does first.
+
+    \b
+    Exit codes: 0 it does not belong any more; 1 refused, standard error says why; 69 no node answered, or none knows a leader.
+    """
+    payload = asyncio.run(post_or_exit(endpoints, "members/remove", {"node": node}))
+    print_json(payload) if as_json else click.echo(
+        f"{node} does not belong to the cluster any more"
+    )
+
+
+@members.command("apply", short_help="Make the members those of a cluster.yml.")
+@config_option("The file that says which nodes are to belong. Without it, cluster.yml.")
+@click.option(
+    "--remove", "removes", is_flag=True, help="Also remove members that FILE does not name."
+)
+@click.option(
+    "--wait",
+    "wait_seconds",
+    type=SecondsRange(0),
+    default=1800.0,
+    show_default=True,
+    help="How many seconds all steps may take together.",
+)
+@endpoints_option
+@json_option
+@click.pass_context
+def apply(
+    context: click.Context,
+    config_path: Path | None,
+    removes: bool,
+    wait_seconds: float,
+    endpoints: str,
+    as_json: bool,
+) -> None:
+    """Add the nodes that the file names and the cluster does not have, one after the other, while it serves. Start them with empty
+    data directories, before or after this. If nothing is left to do, nothing is done, so it can be run again, and by scripts.
+
+    Without --endpoints the nodes of the file are asked.
+
+    \b
+    Exit codes: 0 all nodes of the file vote; 1 it did not come to that, standard error says why: run it again to continue;
+                2 wrong arguments, or a wrong file.
+    """
+    config = load_config(resolve_config_path(config_path))
+    wanted = addresses_by_node(config)
+    if context.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
+        endpoints = ",".join(addresses.http for addresses in wanted.values())
+    urls = parse_node_urls(endpoints)
+    report_progress = print_notice if as_json else click.echo
+    with fail_on(MembershipChangeError):
+        surplus = asyncio.run(
+            reconcile_over_http(
+                config.cluster_id, wanted, urls, wait_seconds, report_progress, removes=removes
+            )
+        )
+    if as_json:
+        print_json({"members": [*wanted, *surplus]})
+        return
+    click.echo(f"{', '.join(wanted)} belong to the cluster, and vote")
+    if surplus:
+        click.echo(f"{', '.join(surplus)} also belong to it; --remove removes them")
+
+
+async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
+    timer = PollTimer(seconds)
+    while True:
+        view = await _fetch_view_or_exit(endpoints)
+        if view is not None and any(m["name"] == node and m.get("votes") for m in view["nodes"]):
+            return True
+        if not await timer.wait():
+            return False
+
+
+async def _fetch_view_or_exit(endpoints: str) -> dict[str, Any] | None:
+    import aiohttp
+
+    async with open_http_session(aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)) as http:
+        try:
+            return await fetch_leader_view(http, parse_node_urls(endpoints))
+        except AdminRequestError as refused:
+            fail(str(refused), refused.exit_code)
+
+
+def _print_members(view: dict[str, Any]) -> None:
+    print_line(f"leader {view['leader']}, term {view['term']}")
+    last = max((member["match_index"] or 0 for member in view["nodes"]), default=0)
+    table = create_table("NODE", "STATE", "VOTE", "LACKS", "RAFT", "HTTP")
+    for member in view["nodes"]:
+        match = member["match_index"]
+        lacks = "-" if match is None else str(last - match)
+        # A node of an earlier version does not say it: there all vote.
+        vote = "votes" if member.get("votes", True) else "learns"
+        texts = (member["state"], vote, lacks, member["raft"], member["http"])
+        table.add_row(member["name"], *texts)
+    create_console().print(table)

@@ -1,0 +1,103 @@
+"""`backup`, `backup verify` and `restore`: the state of a cluster as one file, and a cluster begun from it."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.errors import fail_on
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_fields, print_json, print_notice
+from holdfast_coordinator.cli.config_loading import (
+    config_option,
+    handle_server_errors,
+    load_config,
+    resolve_config_path,
+)
+
+
+@click.command(short_help="Begin a cluster from a backup, with all nodes stopped.")
+@click.argument(
+    "file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
+)
+@click.option(
+    "--without-backup",
+    is_flag=True,
+    help="There is no FILE: begin with no locks at all, and with tokens above all that were ever granted.",
+)
+@click.option(
+    "--holds",
+    type=click.Choice(("keep", "drop")),
+    help="With FILE. keep: who held a lock holds it, with its whole lease before it. drop: every session ends as expired.",
+)
+@config_option(
+    "The file that describes the new cluster; its `incarnation` must be above that of the backup. Without it, cluster.yml."
+)
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NAME",
+    help="A node of this machine; may be repeated. Without it, all nodes of the file.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Write to DIRECTORY/<name> instead of below the data_dir of the file.",
+)
+@json_option
+@handle_server_errors()
+def restore(
+    file: Path | None,
+    without_backup: bool,
+    holds: str | None,
+    config_path: Path | None,
+    nodes: tuple[str, ...],
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Write empty data directories so that a cluster begins with the state in FILE, as the next incarnation: its tokens are above
+    all that can have been granted since the backup, and no node of the old cluster can join it.
+
+    Stop every node first. Run it on every machine, with the same FILE, cluster.yml and --holds, then start all nodes as always
+    (without --bootstrap). They begin to serve when all of them are connected; nodes with different files refuse each other.
+    The number of nodes may be another one than before. docs/operations/backup-and-restore.md says what --holds means for running clients.
+
+    \b
+    Exit codes: 0 written; 1 refused, and nothing starts on what is there: a directory is not empty or in use, a node still
+                answers, FILE is damaged, the incarnation is too low; 2 the configuration is wrong.
+    """
+    from holdfast_coordinator import backups
+
+    if (file is None) != without_backup:
+        raise click.UsageError("name a FILE, or say --without-backup")
+    if file is not None and holds is None:
+        raise click.UsageError(
+            "say what becomes of the holds in FILE: --holds keep or --holds drop"
+        )
+    path = resolve_config_path(config_path)
+    config = load_config(path)
+    if listening := backups.find_listening_addresses(config):
+        fail(
+            f"a process answers at {', '.join(listening)}: stop every node of the cluster first, and start none before the "
+            "restore is done on every machine",
+            exit_codes.FAILED,
+        )
+    with fail_on(backups.BackupError):
+        done = dataclasses.asdict(
+            backups.restore_without_backup(config, nodes, data_dir=data_dir)
+            if file is None
+            else backups.restore(file, config, nodes, keep_holds=holds == "keep", data_dir=data_dir)
+        )
+    if as_json:
+        print_json({"file": None if file is None else str(file), "ok": True, **done})
+        return
+    directories = done.pop("directories")
+    click.echo(f"{file or 'nothing'} is restored as {done.pop('cluster')}")
+    print_fields(done)
+    for name, where in directories.items():
+        click.echo(f"  {name}: {where}")
+    print_notice("do the same on every other machine, compare the sha256, then start all nodes")

@@ -1,0 +1,246 @@
+"""`up`: runs every node of a configuration on this machine, and prints a line for each event."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import shutil
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.connection import ENDPOINTS_DEFAULT
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_json, redirect_to_devnull
+from holdfast.runtime.signals import answered
+from holdfast_coordinator.cli.config_loading import (
+    CONFIG_FILE_NAME,
+    config_option,
+    handle_server_errors,
+    load_config,
+    print_warnings,
+)
+from holdfast_coordinator.cli.local_nodes import (
+    LocalNode,
+    create_readiness_tls_context,
+    list_local_nodes,
+)
+from holdfast_coordinator.cli.node_logs import NodeLogs
+from holdfast_coordinator.cli.processes import (
+    SubprocessLauncher,
+    build_serve_command,
+    find_port_conflict,
+)
+from holdfast_coordinator.cli.supervisor import Supervisor, SupervisorEvent
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Sequence
+
+
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+DATA_FOLDER: Final = Path("data")
+"""Of a cluster without a cluster.yml: what `data_dir` is in the one that `config init` writes."""
+
+
+@click.command(short_help="Start a cluster on this machine.")
+@config_option("The file that describes the cluster. Without it, cluster.yml.")
+@click.option("--no-restart", is_flag=True, help="Do not restart a node that dies.")
+@click.option(
+    "--logs", "show_logs", is_flag=True, help="Show here what the nodes log, instead of in files."
+)
+@json_option
+@handle_server_errors()
+def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: bool) -> None:
+    """Start every node of cluster.yml on this machine, each as a process, and keep them running. Where there is no cluster.yml,
+    three nodes with defaults (`holdfast config init` writes them down).
+
+    The last line of the start has the addresses. A node that dies is reported with its process id and how it ended, and is
+    started again after a second (longer if it keeps dying). What a node logs is in a file beside its data directory. Ctrl-C or
+    SIGTERM stops them all; a second one does not wait for them. With --json every event is one line of JSON, and the logs are on
+    standard error.
+
+    \b
+    Exit codes: 0 stopped as asked
+                1 a port is in use, or (--no-restart) all nodes have died
+                2 the configuration is wrong, or a node refused to start
+    """
+    from holdfast_coordinator import bootstrap_check
+
+    path = _find_or_create_config(config_path)
+    loaded = load_config(path)
+    if problem := bootstrap_check.find_startup_deadlock(loaded):
+        fail(problem, exit_codes.USAGE)
+    bootstrap = bootstrap_check.is_new_cluster(loaded)
+    nodes = list_local_nodes(loaded)
+    print_warnings(loaded.warnings)
+    port_error = find_port_conflict(nodes)
+    if port_error is not None:
+        fail(port_error + "; nothing was started", exit_codes.FAILED)
+    if not as_json:
+        names = ", ".join(node.name for node in nodes)
+        has_defaults = path.parent == DATA_FOLDER
+        text = f"no {CONFIG_FILE_NAME} here, so with defaults and data in ./{DATA_FOLDER}"
+        click.echo(f"starting {names} ({text if has_defaults else path})")
+    logs = NodeLogs(None if as_json or show_logs else {node.name: node.log for node in nodes})
+    report = (
+        _report_json
+        if as_json
+        else EventPrinter(
+            nodes,
+            logs,
+            lambda name: bootstrap_check.is_awaiting_admission(loaded.node(name).data_dir),
+        )
+    )
+    raise click.exceptions.Exit(
+        asyncio.run(
+            _supervise(
+                nodes,
+                build_serve_command(path.absolute(), bootstrap=bootstrap),
+                report,
+                logs,
+                restart=not no_restart,
+                tls=create_readiness_tls_context(loaded),
+            )
+        )
+    )
+
+
+def _find_or_create_config(explicit_path: Path | None) -> Path:
+    """The file that was named, else the one in this folder, else that of the data in this folder."""
+    from holdfast_coordinator.config import default_file
+
+    if explicit_path is not None:
+        return explicit_path
+    here = Path(CONFIG_FILE_NAME)
+    try:
+        return here if here.exists() else default_file.kept_with_data(DATA_FOLDER)
+    except OSError as error:
+        fail(
+            f"{DATA_FOLDER}: {error.strerror}; holdfast up keeps its data there, so start it where you may write",
+            exit_codes.FAILED,
+        )
+
+
+async def _supervise(
+    nodes: Sequence[LocalNode],
+    command: Sequence[str],
+    report: Callable[[SupervisorEvent], None],
+    logs: NodeLogs,
+    *,
+    restart: bool,
+    tls: ssl.SSLContext | None,
+) -> int:
+    ready_urls = {node.name: f"{node.http_url}/readyz" for node in nodes}
+    async with SubprocessLauncher(command, ready_urls, logs, tls) as launcher:
+        report = _ignore_closed_stdout(report)
+        supervisor = Supervisor([node.name for node in nodes], launcher, report, restart=restart)
+        loop = asyncio.get_running_loop()
+        for number in answered(STOP_SIGNALS):
+            loop.add_signal_handler(number, supervisor.request_stop)
+        return await supervisor.run()
+
+
+def _ignore_closed_stdout(
+    report: Callable[[SupervisorEvent], None],
+) -> Callable[[SupervisorEvent], None]:
+    """The terminal may be closed, and `holdfast up | head` stops reading. That ends no node, and keeps none from being stopped."""
+
+    def report_safely(event: SupervisorEvent) -> None:
+        try:
+            report(event)
+        except OSError:
+            redirect_to_devnull(sys.stdout)
+
+    return report_safely
+
+
+def _report_json(event: SupervisorEvent) -> None:
+    print_json(event.as_json())
+
+
+class EventPrinter:
+    """Tells events to a person on standard output."""
+
+    def __init__(
+        self,
+        nodes: Sequence[LocalNode],
+        logs: NodeLogs,
+        is_unadmitted: Callable[[str], bool] = lambda name: False,
+    ) -> None:
+        """`is_unadmitted`: whether the cluster has not admitted this node."""
+        self._is_unadmitted = is_unadmitted
+        self._nodes = {node.name: node for node in nodes}
+        self._logs = logs
+        self._pids: dict[str, int] = {}
+
+    def __call__(self, event: SupervisorEvent) -> None:
+        line = self.format_event(event)
+        if line:
+            click.echo(line)
+
+    def format_event(self, event: SupervisorEvent) -> str:
+        """Empty: there is nothing in it that a person has to know."""
+        node = event.node or ""
+        match event.event:
+            case "started":
+                self._pids[node] = event.pid or 0
+                return ""
+            case "ready":
+                return f"{node}: ready at {self._nodes[node].http_url} (process {self._pids.get(node)})"
+            case "all_ready":
+                return self._format_ready_banner()
+            case "waiting":
+                return self._format_still_waiting(event.nodes or ())
+            case "died":
+                return f"{node}: process {event.pid} died ({event.how})"
+            case "restarting":
+                reason = self._logs.read_exit_reason(node)
+                text = f"{node}: {reason}\n" if reason else ""
+                return f"{text}{node}: starting again in {event.after_seconds:g} s"
+            case "refused":
+                return self._format_start_failure(node, event.how or "")
+            case "stopping":
+                return "stopping"
+            case "stopped":
+                return "stopped"
+
+    def _format_still_waiting(self, missing: Sequence[str]) -> str:
+        logs = ", ".join(str(self._nodes[name].log) for name in missing)
+        text = f"still waiting for {', '.join(missing)} to be ready; see {logs}"
+        if new := [name for name in missing if self._is_unadmitted(name)]:
+            text += (
+                f"\n{', '.join(new)}: not admitted to the cluster yet; in another terminal: {find_program_name()} members apply"
+                " (after the loss of a data directory: replace-node)"
+            )
+        return text
+
+    def _format_ready_banner(self) -> str:
+        endpoints = ",".join(node.http_url for node in self._nodes.values())
+        setting = "" if endpoints == ENDPOINTS_DEFAULT else f"HOLDFAST_ENDPOINTS={endpoints} "
+        redis = ", ".join(node.redis for node in self._nodes.values() if node.redis is not None)
+        for_redis = f"for Redis lock clients, any of: {redis}\n" if redis else ""
+        first = next(iter(self._nodes.values()))
+        console = f"in a browser: {first.http_url}/ui/\n" if first.has_console else ""
+        return (
+            f"ready: {endpoints} (Ctrl-C stops it)\n{for_redis}{console}"
+            f"next, in another terminal: {setting}{find_program_name()} lock hello -- echo 'I hold the lock'"
+        )
+
+    def _format_start_failure(self, node: str, how: str) -> str:
+        reason = self._logs.read_reason_or_tail(node)
+        text = f":\n{reason}\n" if reason else "; the reason is above; "
+        return f"{node}: refused to start ({how}){text}stopping the others"
+
+
+def find_program_name() -> str:
+    """How the command that runs now can be typed again: by its name, or by its path where the name is not enough."""
+    typed = sys.argv[0]
+    if Path(typed).name != "holdfast":
+        return "holdfast"
+    found = shutil.which("holdfast")
+    return "holdfast" if found is not None and Path(found).samefile(typed) else shlex.quote(typed)

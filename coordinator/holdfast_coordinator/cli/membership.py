@@ -1,0 +1,234 @@
+"""`members apply`: adds and removes nodes, one at a time, until the members of the cluster are those of a cluster.yml.
+
+Rule: the file says what is wanted, and the leader what is. Nothing is stored here, so the command continues where it was when it is
+run again. The leader decides whether a step is safe; one that it refuses is tried again until the time is over.
+The responses of the nodes and the time come in through `MembershipApi`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.admin_api import (
+    FAILOVER_CODES,
+    AdminRequestError,
+    open_http_session,
+    post_to_cluster,
+)
+from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
+from holdfast.wire import Code
+from holdfast_coordinator.cli.replacement import NodeAddresses, PollTimer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    import aiohttp
+
+
+NO_LEADER_MESSAGE: Final = "no node answered that knows a leader"
+
+
+class MembershipChangeError(Exception):
+    """The file asks for what cannot be done, or time is over. The text says what is missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member, as the leader sees it. `votes`: False while it learns."""
+
+    addresses: NodeAddresses
+    votes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """Its name with its incarnation, and its members."""
+
+    name: str
+    members: Mapping[str, Member]
+
+
+class MembershipApi(Protocol):
+    """The cluster, and the clock."""
+
+    async def fetch_membership(self) -> Membership | None:
+        """None: no node knows a leader."""
+
+    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+        """The sentence with which it is refused; None: it belongs."""
+
+    async def remove(self, node: str) -> str | None:
+        """The same."""
+
+    async def wait(self) -> bool:
+        """Let a moment pass. False: all the time there was has passed."""
+
+
+async def reconcile_members(
+    cluster: str,
+    wanted: Mapping[str, NodeAddresses],
+    api: MembershipApi,
+    report_progress: Callable[[str], None],
+    *,
+    removes: bool,
+) -> list[str]:
+    """Do what is left to be done. Returns the names of members that `wanted` does not have, which stay unless `removes`. Raises
+    `MembershipChangeError`."""
+    last_reported = ""
+    while True:
+        membership = await api.fetch_membership()
+        if membership is None:
+            blocker = NO_LEADER_MESSAGE
+        else:
+            if membership.name != cluster:
+                raise MembershipChangeError(
+                    f"the nodes are of cluster {membership.name}, and the file of {cluster}"
+                )
+            present = membership.members
+            _check_address_conflicts(wanted, present)
+            surplus = [name for name in present if name not in wanted]
+            step = await _take_next_step(
+                wanted, present, surplus if removes else [], api, report_progress
+            )
+            if step is None:
+                return surplus
+            blocker = step
+        if blocker and blocker != last_reported:
+            report_progress(blocker)
+            last_reported = blocker
+        if blocker and not await api.wait():
+            raise MembershipChangeError(f"time is over: {blocker}. Run it again to continue")
+
+
+async def _take_next_step(
+    wanted: Mapping[str, NodeAddresses],
+    present: Mapping[str, Member],
+    surplus: Sequence[str],
+    api: MembershipApi,
+    report_progress: Callable[[str], None],
+) -> str | None:
+    """Take the next step. None: there is none. Empty: it was taken; otherwise what it waits for."""
+    for name, each in present.items():
+        if not each.votes and name not in surplus:
+            return f"{name} belongs to the cluster, and catches up"
+    for name, addresses in wanted.items():
+        if name not in present:
+            if refusal := await api.add(name, addresses):
+                return f"{name} is not added yet: {refusal}"
+            report_progress(f"{name} is added")
+            return ""
+    for name in surplus:
+        if refusal := await api.remove(name):
+            return f"{name} is not removed yet: {refusal}"
+        report_progress(f"{name} is removed")
+        return ""
+    return None
+
+
+def _check_address_conflicts(
+    wanted: Mapping[str, NodeAddresses], present: Mapping[str, Member]
+) -> None:
+    """Raises `MembershipChangeError` for what no waiting mends."""
+    for name, addresses in wanted.items():
+        member = present.get(name)
+        if member is not None and member.addresses != addresses:
+            raise MembershipChangeError(
+                f"{name} is at {member.addresses.raft} ({member.addresses.http}), and the file has {addresses.raft} ({addresses.http}). If it has moved: "
+                f"holdfast replace-node {name} --config FILE"
+            )
+        for other, each in present.items():
+            if other != name and addresses.raft == each.addresses.raft:
+                raise MembershipChangeError(
+                    f"the file has {name} where {other} is: {addresses.raft}. If {other} is gone: holdfast members remove {other}"
+                )
+
+
+RETRYABLE_CODES: Final = FAILOVER_CODES | {Code.UNKNOWN_OUTCOME, None}
+"""Codes of refusals that may be gone at the next attempt. None: no node answered."""
+
+
+class HttpMembershipApi(PollTimer):
+    """Fulfils `MembershipApi` for a running cluster. `urls`: of the nodes to ask."""
+
+    def __init__(
+        self, http: aiohttp.ClientSession, urls: Sequence[str], wait_seconds: float
+    ) -> None:
+        super().__init__(wait_seconds)
+        self._http = http
+        self._urls = urls
+
+    async def fetch_membership(self) -> Membership | None:
+        view = await fetch_leader_view(self._http, self._urls)
+        if view is None:
+            return None
+        members = {
+            each["name"]: Member(NodeAddresses(each["http"], each["raft"]), each.get("votes", True))
+            for each in view["nodes"]
+        }
+        return Membership(view["cluster"], members)
+
+    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+        return await self._post_change(
+            "add", {"node": node, "raft": addresses.raft, "http": addresses.http}
+        )
+
+    async def remove(self, node: str) -> str | None:
+        return await self._post_change("remove", {"node": node})
+
+    async def _post_change(self, action: str, body: dict[str, Any]) -> str | None:
+        try:
+            await post_to_cluster(self._http, self._urls, f"members/{action}", body)
+        except AdminRequestError as refused:
+            if refused.code not in RETRYABLE_CODES:
+                raise
+            return str(refused)
+        return None
+
+
+async def fetch_leader_view(
+    http: aiohttp.ClientSession, urls: Sequence[str]
+) -> dict[str, Any] | None:
+    """`GET /v1/cluster` as the leader answers it, who alone knows how far the others are; or else as anybody does who knows one.
+    Raises `AdminRequestError` if a node does not tell this caller."""
+    import aiohttp
+
+    best: dict[str, Any] | None = None
+    for url in urls:
+        try:
+            async with http.get(f"{url}{wire.API_PREFIX}/cluster") as response:
+                view: dict[str, Any] = await response.json(content_type=None)
+        except (aiohttp.ClientError, TimeoutError, ValueError):
+            continue
+        if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            raise AdminRequestError(str(view.get("detail", response.reason)), exit_codes.FAILED)
+        if response.status != HTTPStatus.OK or view["leader"] is None:
+            continue
+        if view["leader"] == view["node"]:
+            return view
+        if best is None or view["term"] > best["term"]:
+            best = view
+    return best
+
+
+async def reconcile_over_http(
+    cluster: str,
+    wanted: Mapping[str, NodeAddresses],
+    urls: Sequence[str],
+    wait_seconds: float,
+    report_progress: Callable[[str], None],
+    *,
+    removes: bool,
+) -> list[str]:
+    """The whole of it, against the cluster that answers at `urls`. Raises `MembershipChangeError`."""
+    import aiohttp
+
+    async with open_http_session(aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)) as http:
+        try:
+            api = HttpMembershipApi(http, urls, wait_seconds)
+            return await reconcile_members(cluster, wanted, api, report_progress, removes=removes)
+        except AdminRequestError as refused:
+            raise MembershipChangeError(str(refused)) from None

@@ -1,0 +1,84 @@
+"""`serve` and `demo`: the commands that run coordinator nodes in this process, or for a while. They need the `server` extra."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from holdfast.cli.errors import require_extras
+from holdfast.cli.options import json_option
+
+DEMO_WORKERS_MAX: Final = 64
+"""Each is a process of its own, on one machine, beside three nodes."""
+
+
+@click.command(short_help="Run payments under faults and compare provider and ledger.")
+@click.option(
+    "--messages",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency and optionally refund_id. "
+    "Default: a sample in which every message arrives twice.",
+)
+@click.option(
+    "--workers",
+    type=click.IntRange(2, DEMO_WORKERS_MAX),
+    default=8,
+    show_default=True,
+    help="How many worker processes (one of them will be frozen).",
+)
+@click.option(
+    "--without-once",
+    is_flag=True,
+    help="Use lock and complete instead of once, and see customers charged twice.",
+)
+@click.option(
+    "--without-fence",
+    is_flag=True,
+    help="Take the fence and the unique payment key out, and see a payment booked twice.",
+)
+@click.option(
+    "--seed", type=int, help="Choose the moments of the faults; the same seed, the same choices."
+)
+@click.option(
+    "--ui",
+    is_flag=True,
+    help="Print the address of the console, freeze the worker for longer, and keep the cluster until Ctrl-C.",
+)
+@json_option
+@require_extras("server,ledger")
+def demo(
+    messages: Path | None,
+    workers: int,
+    without_once: bool,
+    without_fence: bool,
+    seed: int | None,
+    ui: bool,
+    as_json: bool,
+) -> None:
+    """Run collects and partial refunds through `once` under faults, and compare the provider's books with the ledger.
+
+    Starts three nodes, a simulated payment provider and workers in a temporary folder. The provider times out after
+    charging, declines, and forgets idempotency keys. Handlers raise, are cancelled and get SIGTERM at every step.
+    The leader is killed, and one worker is frozen past its lease.
+
+    \b
+    Exit codes: 0 the books agree, and each order happened once, was declined, or is listed as in doubt;
+                1 a check failed (expected with --without-once and --without-fence);
+                2 wrong arguments.
+    """
+    import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
+    from holdfast_demo import run_demo
+
+    raise click.exceptions.Exit(
+        run_demo(
+            messages=messages,
+            workers=workers,
+            without_fence=without_fence,
+            json_output=as_json,
+            seed=seed,
+            ui=ui,
+            without_once=without_once,
+        )
+    )

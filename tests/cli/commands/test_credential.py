@@ -1,0 +1,63 @@
+"""`holdfast credential`: a digest is made of what a node takes, and of nothing else."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING
+
+import pytest
+from click.testing import CliRunner
+
+from holdfast.cli.commands.credential import credential
+from holdfast.protocol.bearer import BEARER_BYTES_MAX
+from holdfast_coordinator.access import AccessFile, IdentityFile, checked
+from holdfast_coordinator.http.auth import authentication as callers
+
+if TYPE_CHECKING:
+    from click.testing import Result
+
+
+def digest(given: str | bytes) -> Result:
+    return CliRunner().invoke(credential, ["digest"], input=given)
+
+
+@pytest.mark.parametrize("length", [1, 52, BEARER_BYTES_MAX])
+def test_a_node_takes_what_a_digest_was_made_of(length: int) -> None:
+    token = "t" * length
+    result = digest(f"{token}\r\n")
+    assert (result.exit_code, result.output.strip()) == (
+        0,
+        hashlib.sha256(token.encode()).hexdigest(),
+    )
+    access = checked(
+        AccessFile([IdentityFile("worker", [result.output.strip()])]), by_certificate=False
+    )
+    found = callers.find(access, [f"Bearer {token}"], None)
+    assert found is not None
+    assert found.name == "worker"
+
+
+def test_a_token_may_come_as_an_editor_saved_it() -> None:
+    """In UTF-16, as Notepad and PowerShell write it: the digest is that of what its owner sees."""
+    result = digest("holdfast_token \r\n".encode("utf-16"))
+    assert result.output.strip() == hashlib.sha256(b"holdfast_token").hexdigest()
+
+
+@pytest.mark.parametrize(
+    ("given", "why"),
+    [
+        ("", "is empty"),
+        (" \n", "is empty"),
+        ("t" * 600, "is longer than 512 bytes"),
+        ("t" * 100_000, "is longer than 512 bytes"),
+        ("schlüssel", "printable ASCII"),
+        ("one\ntwo", "printable ASCII"),
+        ("token".encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
+    ],
+)
+def test_no_digest_is_made_of_what_no_node_takes(given: str | bytes, why: str) -> None:
+    """It would be put into cluster.yml, and every call answered with 401."""
+    result = digest(given)
+    assert result.exit_code == 2
+    assert why in result.output
+    assert "ttt" not in result.output

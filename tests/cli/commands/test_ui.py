@@ -1,0 +1,86 @@
+"""`holdfast ui` finds a node whose console can be looked at."""
+
+from __future__ import annotations
+
+import threading
+import webbrowser
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from holdfast.cli.app import command
+from holdfast.cli.commands import ui
+from holdfast_coordinator.local_cluster import free_ports
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+HAS_SCREEN = ui.has_display
+
+
+@contextmanager
+def node(*, ready: int = 200, page: int = 200) -> Iterator[str]:
+    """Its URL."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(ready if self.path == "/readyz" else page)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    thread = threading.Thread(target=server.serve_forever)
+    thread.start()
+    yield f"http://127.0.0.1:{server.server_port}"
+    server.shutdown()
+    thread.join()
+    server.server_close()
+
+
+@pytest.fixture(autouse=True)
+def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What a browser was told to open."""
+    found: list[str] = []
+    monkeypatch.setattr(webbrowser, "open", found.append)
+    monkeypatch.setattr(ui, "has_display", lambda *_: True)
+    return found
+
+
+def invoke(*words: str) -> Result:
+    return CliRunner().invoke(command, ["ui", *words])
+
+
+def test_it_opens_the_lock_at_a_node_that_knows_a_leader(opened: list[str]) -> None:
+    """The key is behind the #, where no server gets it. `--print` opens nothing."""
+    with node(ready=503) as alone, node() as good:
+        result = invoke("pay/a b", "--endpoints", f"{alone},{good}")
+        assert result.output == f"{good}/ui/#/lock/pay%2Fa%20b\n"
+        assert opened == [f"{good}/ui/#/lock/pay%2Fa%20b"]
+        assert invoke("--print", "--endpoints", alone).output == f"{alone}/ui/\n"
+        assert len(opened) == 1
+
+
+def test_why_there_is_nothing_to_open(opened: list[str]) -> None:
+    """It is turned off, nobody answers, or the address is that of a store."""
+    with node(page=404) as off:
+        result = invoke("--endpoints", off)
+        assert (result.exit_code, "turned off" in result.stderr) == (1, True)
+    (port,) = free_ports(1)
+    nobody = invoke("--endpoints", f"http://127.0.0.1:{port}")
+    assert (nobody.exit_code, "`holdfast up` starts a cluster" in nobody.stderr) == (69, True)
+    store = invoke("--endpoints", "sqlite:///locks.db")
+    assert (store.exit_code, "a store has none" in store.stderr) == (2, True)
+    assert opened == []
+
+
+def test_a_machine_without_a_screen() -> None:
+    """There Python would start a browser for terminals."""
+    assert not HAS_SCREEN("linux", {})
+    assert HAS_SCREEN("linux", {"WAYLAND_DISPLAY": "wayland-0"})
+    assert HAS_SCREEN("darwin", {})

@@ -1,0 +1,144 @@
+"""`members apply`: the members become those of the file, one at a time, and what cannot become so is told."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import pytest
+
+from holdfast_coordinator.cli import membership
+from holdfast_coordinator.cli.membership import Member, Membership, MembershipChangeError
+from holdfast_coordinator.cli.replacement import NodeAddresses
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def addresses(name: str) -> NodeAddresses:
+    return NodeAddresses(f"http://{name}:7601", f"{name}:7701")
+
+
+@dataclass
+class Nodes:
+    """Fulfils `World`. A node that is added needs a moment until it votes. `refusals`: the next answers to any change."""
+
+    members: dict[str, Member] = field(
+        default_factory=lambda: {name: Member(addresses(name), True) for name in ("n1", "n2", "n3")}
+    )
+    has_leader: bool = True
+    refusals: list[str] = field(default_factory=list)
+    patience: int = 9
+    on_wait: Callable[[], None] | None = None
+    done: list[str] = field(default_factory=list)
+    said: list[str] = field(default_factory=list)
+
+    async def fetch_membership(self) -> Membership | None:
+        return Membership("c", dict(self.members)) if self.has_leader else None
+
+    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+        if self.refusals:
+            return self.refusals.pop(0)
+        assert all(each.votes for each in self.members.values()), "one node joins at a time"
+        self.done.append(f"+{node}")
+        self.members[node] = Member(addresses, False)
+        return None
+
+    async def remove(self, node: str) -> str | None:
+        if self.refusals:
+            return self.refusals.pop(0)
+        self.done.append(f"-{node}")
+        del self.members[node]
+        return None
+
+    async def wait(self) -> bool:
+        self.patience -= 1
+        if self.on_wait:
+            self.on_wait()
+        self.members = {name: Member(each.addresses, True) for name, each in self.members.items()}
+        return self.patience > 0
+
+    async def become(self, *names: str, removes: bool = False) -> list[str]:
+        wanted = {name: addresses(name) for name in names}
+        return await membership.reconcile_members(
+            "c", wanted, self, self.said.append, removes=removes
+        )
+
+
+async def test_missing_nodes_are_added_one_after_the_other() -> None:
+    """The second one only when the first one votes."""
+    nodes = Nodes()
+    assert await nodes.become("n1", "n2", "n3", "n4", "n5") == []
+    assert nodes.done == ["+n4", "+n5"]
+    assert all(each.votes for each in nodes.members.values())
+    assert nodes.said == [
+        "n4 is added",
+        "n4 belongs to the cluster, and catches up",
+        "n5 is added",
+        "n5 belongs to the cluster, and catches up",
+    ]
+
+
+async def test_nothing_is_done_where_nothing_is_left_to_do() -> None:
+    """So a script can run it at any time."""
+    nodes = Nodes(patience=0)
+    assert await nodes.become("n1", "n2", "n3") == []
+    assert (nodes.done, nodes.said) == ([], [])
+
+
+async def test_other_members_stay_unless_their_removal_is_asked_for() -> None:
+    nodes = Nodes()
+    assert await nodes.become("n1", "n2") == ["n3"]
+    assert nodes.done == []
+    assert await nodes.become("n2", "n3", "n4", removes=True) == []
+    assert nodes.done == ["+n4", "-n1"], (
+        "first the new one, so that the cluster survives as much as before"
+    )
+
+
+async def test_a_refused_step_is_tried_again() -> None:
+    """The reason is told once, however often it comes."""
+    nodes = Nodes(refusals=["an election was a moment ago"] * 3)
+    await nodes.become("n1", "n2", "n3", "n4")
+    assert nodes.done == ["+n4"]
+    assert nodes.said.count("n4 is not added yet: an election was a moment ago") == 1
+
+
+async def test_it_waits_for_a_leader() -> None:
+    """A cluster that is just being founded has none for a moment."""
+    nodes = Nodes(has_leader=False)
+
+    def elect() -> None:
+        nodes.has_leader = nodes.patience < 6
+
+    nodes.on_wait = elect
+    assert await nodes.become("n1", "n2", "n3") == []
+    assert nodes.said == [membership.NO_LEADER_MESSAGE]
+
+
+async def test_it_ends_when_time_is_over() -> None:
+    nodes = Nodes(refusals=["without n3 the cluster could decide nothing"] * 99)
+    with pytest.raises(
+        MembershipChangeError,
+        match=r"time is over: n3 is not removed yet: without n3 .* Run it again",
+    ):
+        await nodes.become("n1", "n2", removes=True)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "name", "where", "said"),
+    [
+        ("other", "n3", "n3", "the nodes are of cluster c, and the file of other"),
+        ("c", "n3", "n9", "holdfast replace-node n3"),
+        ("c", "n4", "n3", "the file has n4 where n3 is"),
+    ],
+)
+async def test_what_no_waiting_mends_is_told_at_once(
+    cluster: str, name: str, where: str, said: str
+) -> None:
+    """A file of another cluster, or with an address that another member has: nothing is added or removed."""
+    nodes = Nodes(patience=0)
+    wanted = {"n1": addresses("n1"), "n2": addresses("n2"), name: addresses(where)}
+    with pytest.raises(MembershipChangeError, match=said):
+        await membership.reconcile_members(cluster, wanted, nodes, nodes.said.append, removes=True)
+    assert nodes.done == []

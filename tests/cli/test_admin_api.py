@@ -1,0 +1,185 @@
+"""The commands that speak to nodes of their own choice: `step-down`, `replace-node`, `backup`."""
+
+from __future__ import annotations
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import TYPE_CHECKING, Any
+
+import aiohttp
+import pytest
+from click.testing import CliRunner, Result
+
+from holdfast.cli import admin_api
+from holdfast.cli.app import command
+from holdfast_coordinator.cli import membership
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+
+class Node:
+    """Answers every call as the test says."""
+
+    def __init__(self) -> None:
+        self.status, self.body = 200, {"leader": "n2"}
+        self.paths: list[str] = []
+        self.on_call: Callable[[], None] = lambda: None
+        node = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                node.paths.append(self.path)
+                node.on_call()
+                raw = json.dumps(node.body).encode()
+                self.send_response(node.status)
+                self.send_header("Content-Length", str(len(raw)))
+                self.end_headers()
+                self.wfile.write(raw)
+
+            do_GET = do_POST
+
+            def log_message(self, *_: Any) -> None:
+                pass
+
+        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server.server_port}"
+
+    def refuses(self, status: int, code: str) -> None:
+        self.status, self.body = status, {"code": code, "detail": f"because of {code}"}
+
+
+@pytest.fixture(autouse=True)
+def short_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where no node knows a leader, a command asks twice, at once."""
+    monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 0.02)
+    monkeypatch.setattr(admin_api, "RETRY_INTERVAL_SECONDS", 0.01)
+
+
+@pytest.fixture
+def node() -> Iterator[Node]:
+    node = Node()
+    thread = threading.Thread(target=node.server.serve_forever)
+    thread.start()
+    yield node
+    node.server.shutdown()
+    thread.join()
+    node.server.server_close()
+
+
+COMMANDS = ["step-down", "backup"]
+
+
+def run(name: str, endpoints: str, tmp_path: Path) -> Result:
+    file = [str(tmp_path / "the.backup")] if name == "backup" else []
+    return CliRunner().invoke(command, [name, "--endpoints", endpoints, *file])
+
+
+@pytest.mark.parametrize("written", ["{}", "http://{}/", " {} ,"])
+def test_endpoints_are_written_as_for_every_other_command(
+    node: Node, tmp_path: Path, written: str
+) -> None:
+    """With and without a scheme."""
+    endpoints = written.format(node.address)
+    assert run("step-down", endpoints, tmp_path).exit_code == 0
+    run("backup", endpoints, tmp_path)
+    assert node.paths == ["/v1/cluster/step-down", "/v1/cluster/backup"]
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_endpoints_that_are_no_urls_are_exit_code_2(tmp_path: Path, name: str) -> None:
+    """A typing mistake is told before anything is asked."""
+    result = run(name, "ftp://127.0.0.1", tmp_path)
+    assert result.exit_code == 2
+    assert "an endpoint is http://host:port" in result.stderr
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize(
+    ("status", "code", "exit_code"),
+    [
+        (401, "unauthenticated", 1),
+        (403, "forbidden", 1),
+        (400, "bad_request", 2),
+        (503, "no_leader", 69),
+    ],
+)
+def test_a_refusal_is_told_and_is_an_exit_code(
+    node: Node, tmp_path: Path, name: str, status: int, code: str, exit_code: int
+) -> None:
+    """69 is for who might be reached later; who has no right need not try again."""
+    node.refuses(status, code)
+    result = run(name, f"http://{node.address}", tmp_path)
+    assert result.exit_code == exit_code
+    assert f"because of {code}" in result.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("name", [*COMMANDS, "ui"])
+def test_why_no_node_answered_is_told(node: Node, tmp_path: Path, name: str) -> None:
+    """A wrong scheme looks like a cluster that is down."""
+    result = run(name, f"https://{node.address}", tmp_path)
+    assert result.exit_code == 69
+    assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
+
+
+def test_members_are_shown_also_by_a_node_of_an_earlier_version(node: Node) -> None:
+    """It does not say who votes: all do."""
+    shown = {"http": "http://n2:7601", "raft": "n2:7701", "match_index": 7}
+    members = [
+        {"name": "n2", "state": "leader", **shown},
+        {"name": "n4", "votes": False, "state": "follower", **shown},
+    ]
+    node.body = {"node": "n2", "leader": "n2", "term": 3, "nodes": members}  # type: ignore[dict-item]
+    result = CliRunner().invoke(command, ["members", "--endpoints", node.address])
+    assert result.exit_code == 0, result.output
+    lines = result.stdout.splitlines()
+    assert [line.split()[:4] for line in lines[-2:]] == [
+        ["n2", "leader", "votes", "0"],
+        ["n4", "follower", "learns", "0"],
+    ]
+
+
+def test_an_election_is_waited_for(node: Node) -> None:
+    """The leader was just removed, or has failed: an operator need not type the command again."""
+    node.refuses(503, "no_leader")
+
+    def elect() -> None:
+        if len(node.paths) == 3:
+            node.status, node.body = 200, {"leader": "n2"}
+
+    node.on_call = elect
+    done = CliRunner().invoke(command, ["step-down", "--endpoints", node.address])
+    assert (done.exit_code, done.stdout) == (0, "n2 leads now\n"), done.output
+    assert len(node.paths) == 3
+
+
+def test_a_row_is_one_line_where_a_program_reads_it(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Or else `grep` finds half of a long name."""
+    monkeypatch.delenv("COLUMNS", raising=False)
+    name = "payments/" + "x" * 200
+    member = {
+        "name": name,
+        "state": "leader",
+        "match_index": 1,
+        "raft": "r:1",
+        "http": "http://h:1",
+    }
+    node.body = {"node": name, "leader": name, "term": 1, "nodes": [member]}
+    shown = CliRunner().invoke(command, ["members", "--endpoints", node.address])
+    assert any(name in line and "http://h:1" in line for line in shown.stdout.splitlines())
+
+
+async def test_a_change_of_members_that_is_forbidden_is_not_tried_again(node: Node) -> None:
+    """`members apply` would wait for half an hour; what passes by itself is only told."""
+    async with aiohttp.ClientSession() as http:
+        world = membership.HttpMembershipApi(http, [f"http://{node.address}"], 9)
+        node.refuses(409, "conflict")
+        assert await world.remove("n4") == "because of conflict"
+        node.refuses(403, "forbidden")
+        with pytest.raises(admin_api.AdminRequestError, match="because of forbidden"):
+            await world.remove("n4")
