@@ -13,10 +13,9 @@ if TYPE_CHECKING:
 
 PATIENT = """
 from holdfast.__main__ import main
-from holdfast.cli import applying, common, members, replacing
-for module in (applying, common, members, replacing):
-    assert module.ANSWER_SECONDS == 5.0
-    module.ANSWER_SECONDS = 60.0
+from holdfast.cli import connection
+assert connection.REQUEST_TIMEOUT_SECONDS == 5.0
+connection.REQUEST_TIMEOUT_SECONDS = 60.0
 main()
 """
 
