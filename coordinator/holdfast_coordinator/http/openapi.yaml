@@ -5,46 +5,46 @@ info:
   summary: Distributed locks with fencing tokens.
   license: {name: Apache-2.0, identifier: Apache-2.0}
   description: |
-    Every node answers every call. Durations are integers in milliseconds (`*_ms`).
+    Every node accepts every call. Durations are integers in milliseconds (`*_ms`). docs/guide/http.md explains how to write a client.
 
-    **Three outcomes.** A 2xx is done. A 4xx, and a 503 `no_leader` or `overloaded`, is a definite refusal: it took no effect and never
-    will. A 504 `unknown_outcome`, a 500, or no answer at all is unknown: ask again with the same `request_id` (or the same `token`,
-    for a release), of this node or another; asking again never does the thing twice.
+    **Outcomes.** A 2xx succeeded. A 4xx, or a 503 `no_leader` or `overloaded`, is a definite refusal: that request took no effect and
+    never will. After a 504 `unknown_outcome`, a 500 or no response, the outcome is unknown. Retry on any node with the same `session`
+    and `request_id` (or `token`, for a release); such a retry never acts twice. A 503 for a retry leaves the earlier outcome unknown.
 
-    **Tokens.** Each grant has a token that is greater than that of every grant before it, over all keys, for ever. Give it to the
-    resource that the lock protects, and let the resource refuse what comes with a smaller one.
+    **Tokens.** Each grant has a greater token than every earlier grant of any key. Send the grant's `fence` with every write, and let
+    the protected resource reject writes with a lower fence than it has seen.
 
-    **Time.** Count `remaining_ms` from the moment at which the request was *sent*, not from when its answer came.
+    **Leases.** A lease lasts at least `remaining_ms` from when the request was *sent*. Keep the latest such deadline of the session.
+    After a long wait, the deadline computed from the grant may have passed: renew the session before you start the work.
 
-    **Media types.** Bodies are JSON, or msgpack with `Content-Type: application/msgpack`; no Content-Type means JSON, any other is a
-    415. Answers are JSON, or msgpack if `Accept` names `application/msgpack`. Problems (RFC 9457) are always
+    **Media types.** Requests are JSON, or msgpack with `Content-Type: application/msgpack`; no Content-Type means JSON, any other is a
+    415. Responses are JSON, or msgpack if `Accept` names `application/msgpack`. Errors (RFC 9457) are always
     `application/problem+json`. Unknown fields and query parameters are refused. An optional field may be null, which means absent.
 
-    **Secrets.** A session's id is known to its creator alone: whoever has it can act as the session. Others see `session_ref`, a keyed
-    hash. Keys may be personal data: use `POST /v1/locks/read` where URLs are logged.
+    **Secrets.** A session id is a secret: it authorizes calls for the session. Listings show `session_ref`, a keyed hash, instead.
+    Keys may be personal data: use `POST /v1/locks/read` where URLs are logged.
 
-    The bounds given here are the defaults; `limits` in cluster.yml can change some. `quotas` bound what one tenant may use: their
-    refusals are `limit_reached` with `limit` `quota.holds:payments/`, say. One with `retry_after_ms` (`quota.acquires_per_second:...`)
-    says that this call was not passed on, and nothing of an earlier one under the same `request_id`.
+    **Limits.** The bounds given here are the defaults; `limits` in cluster.yml can change some. A request over a tenant's quota gets
+    `limit_reached` with a `limit` such as `quota.holds:payments/`. A rate quota (`quota.acquires_per_second:...`) adds `retry_after_ms`;
+    treat that response like a 503.
 
     **Format level 5** is required for `attempt`, `outcome` of a release, `keys` of a complete and `result` of a resolve. Until all nodes
     are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
 
-    **Who may call.** If `access` is set in cluster.yml, a call needs an identity: `Authorization: Bearer ...`, or a client certificate;
-    else it is a 401. What an identity may do is granted as `acquire`, `read`, `force` and `admin`, for keys that begin with a prefix; else it
-    is a 403, which is the same whether something is there or not. Listings and events show what may be read. A session
-    belongs to the identity that opened it; for every other there is none of this id. `/healthz` and `/readyz` are open. If `access` is
-    not set, everybody may do everything. A browser's request for a page of another site is a 403.
+    **Authentication.** If `access` is set in cluster.yml, a call without `Authorization: Bearer ...` or a client certificate gets a 401.
+    An identity has the rights `acquire`, `read`, `force` or `admin` for key prefixes. A missing right is a 403, whether or not the key
+    exists. Listings and events include only readable keys. Only the identity that opened a session can use it. `/healthz` and `/readyz`
+    need no credentials. Without `access`, all calls are allowed. A cross-site request from a browser gets a 403.
 servers:
   - {url: /, description: any node}
 security: [{}, {bearer: []}, {certificate: []}]
 tags:
-  - {name: sessions, description: One client's liveness.}
-  - {name: locks, description: "Acquire, release, read."}
-  - {name: operators, description: "Calls of an operator, with a name and a reason, which the history records."}
+  - {name: sessions, description: A session holds locks for as long as its client renews its lease.}
+  - {name: locks, description: "Acquire, release and inspect locks."}
+  - {name: operators, description: Manual interventions. The history records the operator and the reason.}
   - {name: history, description: Past and present events.}
-  - {name: node, description: The node that answers.}
-  - {name: console, description: The page for people.}
+  - {name: node, description: Node health and cluster administration.}
+  - {name: console, description: The web console.}
 
 paths:
   /v1/sessions:
@@ -56,7 +56,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/Open"}
       responses:
         "201":
-          description: It is open.
+          description: The session is open.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Session"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Session"}}
@@ -80,7 +80,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/SessionOnly"}
       responses:
         "200":
-          description: The lease lasts for `remaining_ms` from now.
+          description: The lease is renewed. Count `remaining_ms` from when the request was sent, and check `forced`.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Renewed"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Renewed"}}
@@ -103,7 +103,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/SessionOnly"}
       responses:
         "200":
-          description: It has ended; `released` are the tokens of the holds that ended with it.
+          description: The session is closed. `released` lists the tokens of the holds that ended with it.
           content:
             application/json: {schema: {$ref: "#/components/schemas/SessionClosed"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/SessionClosed"}}
@@ -122,7 +122,7 @@ paths:
     post:
       tags: [sessions]
       operationId: readSessions
-      summary: Sessions, with what each holds and waits for.
+      summary: List sessions with their holds and waits.
       description: |
         With `session_ref` or `token` (of a hold): that session, or none if it has ended. Otherwise those whose owner begins with `owner`:
         first those with holds, the oldest hold first, then those that wait, then the others. There is no next page: narrow `owner`.
@@ -130,7 +130,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/ReadSessions"}
       responses:
         "200":
-          description: The sessions. Of each of several, five holds and five waits.
+          description: The matching sessions. In a list of several, each shows at most five holds and five waits.
           content:
             application/json: {schema: {$ref: "#/components/schemas/SessionRows"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/SessionRows"}}
@@ -149,16 +149,16 @@ paths:
       summary: Acquire one or several keys, all or none.
       description: |
         `mode` exclusive: the only holder of the key. `shared`: any number of holders at the same time, and no exclusive one;
-        with `limit`: at most so many. All wait in one queue, in the order of their requests.
+        with `limit`: at most that many. All requests wait in one queue, in arrival order.
 
         `on_unclean` says what happens to the keys if this hold expires, is forced or is released as `unclean`: they are open at once (`grant`), closed
         for `delay_ms` (`delay`), or closed until an operator resolves them (`refuse`). `require_clean` refuses this request rather than
-        grant it on a key whose last hold ended so.
+        grant it on a key whose last hold ended uncleanly.
 
         With `session`: the hold ends with that session. With `ttl_ms`: the lock gets a session of its own, whose lease starts at the
-        grant and which ends with the release; its id is in the answer, and is `session` if that is given too.
+        grant and which ends with the release; its id is in the response, and is `session` if that is given too.
 
-        `wait_ms` 0 answers `held` at once if a key is held or waited for. Otherwise the request stands in the queue of each of its
+        `wait_ms` 0 returns `held` at once if a key is held or waited for. Otherwise the request stands in the queue of each of its
         keys. To wait again after `wait_timeout`, use a new `request_id`. To keep the place in the queue, repeat the request
         with the same one before the wait has ended. A caller that disconnects while it waits is removed from the queue.
 
@@ -195,7 +195,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/Release"}
       responses:
         "200":
-          description: It is released.
+          description: The hold is released.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Released"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Released"}}
@@ -224,7 +224,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/Complete"}
       responses:
         "200":
-          description: It has ended, and the result is stored.
+          description: The hold has ended and the result is stored.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Completed"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Completed"}}
@@ -245,14 +245,14 @@ paths:
       operationId: checkpoint
       summary: Store the progress of the work.
       description: |
-        The value is in every later grant of the keys, until a hold of theirs ends cleanly (completed, or released without a failure). The next one replaces
-        it. Exclusive holds only; a token whose hold has ended is refused (`not_held`). Number the checkpoints of a hold if you ask again after a lost
-        answer: one whose `number` does not rise above the last is answered in the same way and changes nothing.
-        The checkpoint of a failed hold may be evicted when a new one needs room, unless its key is in doubt.
+        Every later grant of the keys includes the latest checkpoint, until a hold is completed or released without a failure. Only
+        exclusive holds can store checkpoints; an ended hold gets `not_held`. Set `number` to make retries safe: a checkpoint whose number
+        is not above the last one succeeds without effect. The checkpoint of a failed hold may be evicted to make room, unless its key is in
+        doubt.
       requestBody: {$ref: "#/components/requestBodies/Checkpoint"}
       responses:
         "200":
-          description: It is stored.
+          description: The checkpoint is stored.
           content:
             application/json: {schema: {$ref: "#/components/schemas/CheckpointWritten"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/CheckpointWritten"}}
@@ -273,12 +273,13 @@ paths:
       operationId: forceRelease
       summary: End the holds of a key by force.
       description: |
-        They end as `forced`. `floor` is a new token, above all of theirs and below every later one: give it to the resource, which then refuses
-        them too. Their clients learn it from their next renewal. With `token` only that hold ends, and a repeat gets the same floor again.
+        The holds end as `forced`, and their clients find out at the next renewal. `floor` is a new token above those of the ended holds and
+        below every later one. Pass it to the protected resource to reject their writes at once. With `token`, only that hold ends and a
+        retry returns the same floor.
       requestBody: {$ref: "#/components/requestBodies/ForceRelease"}
       responses:
         "200":
-          description: They have ended.
+          description: The holds have ended.
           content:
             application/json: {schema: {$ref: "#/components/schemas/ForceReleased"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/ForceReleased"}}
@@ -330,11 +331,13 @@ paths:
       tags: [locks]
       operationId: cancel
       summary: Withdraw an acquire by its request id.
-      description: Its waiter is removed; if it was granted meanwhile, the hold is released as `unused`.
+      description: |
+        Removes the request from the queue. If it was already granted, releases the hold as `unused`. If it has not arrived yet, it will be
+        refused.
       requestBody: {$ref: "#/components/requestBodies/Cancel"}
       responses:
         "200":
-          description: It has neither a waiter nor a hold. `released` is the token of the hold that this call ended, or null.
+          description: The request is cancelled. `released` is the token of the hold that this call ended, or null.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Cancelled"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Cancelled"}}
@@ -357,12 +360,12 @@ paths:
       operationId: reportLateWrite
       summary: Report that a resource has refused a write with an old fence.
       description: |
-        For people: the console, explain and the history of the key show it. It changes no lock. The node that is asked keeps the latest
-        1000 reports in its memory, so report to every node. A repeat changes nothing.
+        The report appears in the console, in explain and in the history of the key. It changes no lock. Reports are not replicated: each
+        node keeps its latest 1000 in memory, so send the report to every node. Retries are safe.
       requestBody: {$ref: "#/components/requestBodies/LateWrite"}
       responses:
         "200":
-          description: The node shows it from now on.
+          description: The node has recorded the report.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Noted"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Noted"}}
@@ -378,7 +381,7 @@ paths:
     post:
       tags: [locks]
       operationId: readLocks
-      summary: As GET /v1/locks, for keys that must not be in an access log.
+      summary: Read locks like GET /v1/locks, keeping keys out of the URL.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/Read"}
       responses:
@@ -395,13 +398,13 @@ paths:
     get:
       tags: [locks]
       operationId: listLocks
-      summary: One lock (`key`), or a page of those that begin with `prefix`.
+      summary: Read one lock by `key`, or list locks by `prefix`.
       description: |
         With `key`: that lock, also if it is free; it cannot be combined with `prefix`, `limit` or `after`. Otherwise: the locks that are
         held or waited for, in the order of their keys' bytes; pass `next` as `after` for the next page.
       parameters:
         - {name: key, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
-        - {name: prefix, in: query, required: false, description: "Empty, or absent: all.", schema: {$ref: "#/components/schemas/Prefix"}}
+        - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
@@ -417,7 +420,7 @@ paths:
     get:
       tags: [locks]
       operationId: check
-      summary: Whether a token is that of the present hold.
+      summary: Check whether a token still holds a key.
       description: Advisory. The response may be outdated when it arrives; only the resource's own check of the token is reliable.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
@@ -425,7 +428,7 @@ paths:
         - {$ref: "#/components/parameters/consistency"}
       responses:
         "200":
-          description: The answer.
+          description: "`current` is true if the token holds the key."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Check"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Check"}}
@@ -441,8 +444,7 @@ paths:
       operationId: explain
       summary: Explain the state of a key.
       description: |
-        The lock as `GET /v1/locks?key=` shows it; for each of its waiters the holds that have to end before it is granted, on any of the keys that
-        it wants; and how long grants of this key have taken and lasted, as far as the event log reaches.
+        Returns the lock, the holds that block each waiter on any of its keys, and wait and hold times from the retained history.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
@@ -460,7 +462,7 @@ paths:
     post:
       tags: [locks]
       operationId: explainKey
-      summary: As GET /v1/locks/explain, for keys that must not be in an access log.
+      summary: Explain a key like GET /v1/locks/explain, keeping the key out of the URL.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/Explain"}
       responses:
@@ -481,15 +483,15 @@ paths:
     post:
       tags: [locks]
       operationId: topLocks
-      summary: The locks with the longest queues or the oldest holds.
+      summary: List the locks with the longest queues or the oldest holds.
       description: |
-        `by` waiters: those with the longest queues first, then those that have been held the longest. `held`: the latter alone.
-        There is no next page: narrow the prefix. GET /v1/locks lists all by name.
+        `by: waiters` (the default) sorts by queue length, then by hold time. `by: held` sorts by hold time only. The result is not
+        paginated: narrow the prefix, or use GET /v1/locks.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/ReadTop"}
       responses:
         "200":
-          description: The locks, each at a glance.
+          description: A summary of each lock.
           content:
             application/json: {schema: {$ref: "#/components/schemas/TopLocks"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/TopLocks"}}
@@ -505,16 +507,16 @@ paths:
     post:
       tags: [locks]
       operationId: waitChain
-      summary: The holder of a key, the holder of what that one waits for, and so on.
+      summary: Follow the chain of holders that wait for other holders.
       description: |
-        The last link is the cause. With `cycle` it waits for an earlier one, which is probably a deadlock. (Where each request names its
-        `context`, the one that would complete the cycle is refused as a `deadlock`.) Of several holders of a key the oldest is followed;
-        at most 20 links.
+        The last link blocks all the others. If `cycle` is true, it waits for an earlier link, which is probably a deadlock. Requests that
+        set `context` cannot form a cycle: the last one is refused with `deadlock`. The chain follows the oldest holder of each key, for at
+        most 20 links.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/Explain"}
       responses:
         "200":
-          description: The links, from the holder of this key on; none if it is free.
+          description: The chain, starting at the holder of the key. Empty if the key is free.
           content:
             application/json: {schema: {$ref: "#/components/schemas/WaitChain"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/WaitChain"}}
@@ -530,11 +532,11 @@ paths:
     get:
       tags: [locks]
       operationId: listClosed
-      summary: The free keys that are not granted.
+      summary: List the keys that are delayed, in doubt or done.
       description: |
-        Those in doubt stay closed until an operator resolves them. In the order of their keys' bytes; pass `next` as `after` for the next page.
+        A closed key has no holder but cannot be acquired. Keys are sorted by their bytes; pass `next` as `after` for the next page.
       parameters:
-        - {name: prefix, in: query, required: false, description: "Empty, or absent: all.", schema: {$ref: "#/components/schemas/Prefix"}}
+        - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: by, in: query, required: false, schema: {$ref: "#/components/schemas/ClosedBy"}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
@@ -555,7 +557,7 @@ paths:
     post:
       tags: [locks]
       operationId: readClosed
-      summary: As GET /v1/closed, for keys that must not be in an access log.
+      summary: List closed keys like GET /v1/closed, keeping keys out of the URL.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/ReadClosed"}
       responses:
@@ -576,15 +578,15 @@ paths:
     get:
       tags: [history]
       operationId: history
-      summary: The events of a key, oldest first.
+      summary: List the events of a key, oldest first.
       description: |
-        As far back as the event log reaches (`first_revision`). `from_ms` and `to_ms` limit the time of display (`wall_ms`),
-        both inclusive; Holdfast decides nothing by that time. Pass `next` as `after` for the next page.
+        The history starts at `first_revision`. `from_ms` and `to_ms` filter by `wall_ms`, both inclusive. Pass `next` as `after` for the
+        next page.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {name: from_ms, in: query, required: false, description: "Unix milliseconds.", schema: {$ref: "#/components/schemas/Count"}}
         - {name: to_ms, in: query, required: false, description: "Unix milliseconds; not before from_ms.", schema: {$ref: "#/components/schemas/Count"}}
-        - {name: after, in: query, required: false, description: "A revision.", schema: {$ref: "#/components/schemas/Count"}}
+        - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
@@ -603,7 +605,7 @@ paths:
     post:
       tags: [history]
       operationId: readHistory
-      summary: As GET /v1/history, for keys that must not be in an access log.
+      summary: List events like GET /v1/history, keeping the key out of the URL.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/ReadHistory"}
       responses:
@@ -624,7 +626,7 @@ paths:
     get:
       tags: [history]
       operationId: exportHistory
-      summary: The whole event log, as JSON Lines that can be checked offline.
+      summary: Export the event log as JSON Lines that can be verified offline.
       description: |
         First a line `trail`; then for each full block a line `block` and its records, a line each; then `open` and the records that no
         hash covers yet; then a line `end`, without which the file was cut off. Branch on `line`: a record has none.
@@ -636,10 +638,10 @@ paths:
         Whole blocks are sent: with `after` the file begins with the block that has the revision after it. A file continues another one
         if its first `before` is the other one's last `hash`.
       parameters:
-        - {name: after, in: query, required: false, description: A revision., schema: {$ref: "#/components/schemas/Count"}}
+        - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
       responses:
         "200":
-          description: The event log at this moment, also the events that are dropped meanwhile.
+          description: The event log as of the request, including events that the node drops during the download.
           content: {application/jsonl: {schema: {type: string}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -663,12 +665,12 @@ paths:
         were dropped: read the locks again, and watch from now on), `slow_reader` (it read nothing for 10 s),
         `stopping` (use another node). A comment line comes after 10 s without an event.
       parameters:
-        - {name: prefix, in: query, required: false, description: "Empty, or absent: all.", schema: {$ref: "#/components/schemas/Prefix"}}
-        - {name: after, in: query, required: false, description: A revision., schema: {$ref: "#/components/schemas/Count"}}
+        - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
+        - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
         - name: Last-Event-ID
           in: header
           required: false
-          description: The last `id` that the reader has seen; empty if none. It goes before `after`.
+          description: The last event `id` received, or empty. Takes precedence over `after`.
           schema: {type: string, pattern: "^[0-9]{0,16}$"}
       responses:
         "200":
@@ -686,12 +688,11 @@ paths:
     get:
       tags: [locks]
       operationId: stream
-      summary: One WebSocket for all of a client's calls.
+      summary: Open a WebSocket that multiplexes a client's calls.
       description: |
-        Binary messages, each a msgpack array of operations, or of answers: acquires, releases, renewals and the like, many to a message, each
-        under a number of the client's, answered in any order. Lost leases are pushed. It supports the same calls at a fraction of their cost;
-        docs/reference/stream.md describes every field. If the connection breaks, repeat the request with the same `request_id`, `token` or `session`, here
-        or at another node.
+        Each binary message is a msgpack array of numbered requests or responses. Responses arrive in any order, and the node pushes lost
+        leases. docs/reference/stream.md specifies the protocol. If the connection breaks, retry on any node with the same `request_id`,
+        `token` or `session`.
       responses:
         "101": {description: "The connection is a WebSocket now; the node sends the first message."}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -699,7 +700,7 @@ paths:
           description: "`forbidden`: the request comes from a page of another origin."
           content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
         "426":
-          description: "`upgrade_required`: this is no request for a WebSocket."
+          description: "`upgrade_required`: the request is not a WebSocket handshake."
           content: {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
@@ -708,18 +709,17 @@ paths:
     get:
       tags: [node]
       operationId: cluster
-      summary: The cluster as this node sees it.
+      summary: Get the cluster status as this node sees it.
       parameters:
         - name: state_hash
           in: query
           description: |
-            `true` adds the hash of the whole replicated state. Nodes that show the same `applied_index` must show the same hash; a
-            difference is a defect. The node does nothing else while it computes it, so it is refused (`limit_reached`) beyond
-            20,000 sessions, holds and remembered things: compare snapshots then.
+            `true` adds a hash of the replicated state. Nodes with the same `applied_index` must return the same hash. Hashing blocks the
+            node, so it is refused with `limit_reached` above 20,000 sessions, holds and retained records; compare snapshots instead.
           schema: {type: string, enum: ["true", "false"], default: "false"}
       responses:
         "200":
-          description: This node's own view; asked of nobody else.
+          description: This node's local view.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Cluster"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Cluster"}}
@@ -734,13 +734,13 @@ paths:
     get:
       tags: [node]
       operationId: node
-      summary: The report of this node, for operators.
+      summary: Get this node's diagnostic report.
       description: |
-        Its version and clock, its disk, its certificates, and the settings that should be the same on all nodes. `holdfast doctor`
-        asks every node and compares. Nothing here names a key, an owner or a secret.
+        Reports the version, clock, disk, certificates, and the settings that must match on all nodes. `holdfast doctor` compares the
+        reports of all nodes. The report contains no keys, owners or secrets.
       responses:
         "200":
-          description: This node alone; asked of nobody else.
+          description: The report of this node.
           content:
             application/json: {schema: {$ref: "#/components/schemas/NodeReport"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/NodeReport"}}
@@ -752,14 +752,13 @@ paths:
     get:
       tags: [node]
       operationId: findings
-      summary: What is wrong as far as this node knows, and what to do.
+      summary: List the problems that this node detects, with remedies.
       description: |
-        A majority at risk, a node that is behind, a slow or full disk, certificates that expire soon, done records near their limits.
-        `holdfast doctor` asks all nodes and
-        also compares their clocks, settings and versions.
+        Detects a quorum at risk, a lagging node, a slow or full disk, expiring certificates, and done records near their limits. `holdfast
+        doctor` also compares clocks, settings and versions across nodes.
       responses:
         "200":
-          description: The findings, the bad ones first.
+          description: The findings, most severe first.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Findings"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Findings"}}
@@ -804,7 +803,7 @@ paths:
       requestBody: {$ref: "#/components/requestBodies/Replace"}
       responses:
         "200":
-          description: It is admitted.
+          description: The new data directory is admitted.
           content:
             application/json: {schema: {$ref: "#/components/schemas/NodeReplaced"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/NodeReplaced"}}
@@ -824,13 +823,13 @@ paths:
       operationId: addMember
       summary: Add a node to the cluster while it serves.
       description: |
-        Start the node first, with an empty data directory. It gets the log from the leader, and votes once it has caught up: `votes` of
-        `GET /v1/cluster` says so. One node joins at a time. Every node must run a version that knows format level 4. What is unsafe is
-        refused with the reason. Asking again is harmless.
+        Start the node first, with an empty data directory. It joins as a learner and becomes a voter once it has caught up; see `votes` in
+        `GET /v1/cluster`. One node joins at a time, and all nodes must support format level 4. An unsafe change is refused with the reason.
+        Retries are safe.
       requestBody: {$ref: "#/components/requestBodies/AddMember"}
       responses:
         "200":
-          description: It belongs to the cluster, and learns.
+          description: The node has joined as a learner.
           content:
             application/json: {schema: {$ref: "#/components/schemas/MemberAdded"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/MemberAdded"}}
@@ -850,11 +849,11 @@ paths:
       operationId: removeMember
       summary: Remove a node from the cluster while it serves.
       description: |
-        Refused if the other nodes could then decide nothing. If the node leads, another one does first. Stop it afterwards.
+        Refused if the remaining nodes would have no quorum. A leader transfers leadership before it is removed. Stop the node afterwards.
       requestBody: {$ref: "#/components/requestBodies/RemoveMember"}
       responses:
         "200":
-          description: It does not belong to the cluster any more.
+          description: The node is no longer a member.
           content:
             application/json: {schema: {$ref: "#/components/schemas/MemberRemoved"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/MemberRemoved"}}
@@ -874,9 +873,8 @@ paths:
       operationId: reload
       summary: Read the addresses of the other nodes from cluster.yml again.
       description: |
-        Only the addresses of one other node may have changed, and `epoch` must be one more than before; that node must not be
-        connected. Anything else is refused with a sentence, and the node continues as before. The call can be repeated.
-        `holdfast replace-node NODE --config FILE` asks one node after another. No body is read.
+        Only the addresses of one other, disconnected node may have changed, and `epoch` must have risen by one. Any other change is refused
+        and the node keeps its configuration. Retries are safe. `holdfast replace-node NODE --config FILE` calls this on each node.
       responses:
         "200":
           description: This node uses the addresses of that epoch.
@@ -892,15 +890,14 @@ paths:
     post:
       tags: [node]
       operationId: backup
-      summary: The whole state after one entry of the log, as a file.
+      summary: Download a consistent backup of the cluster state.
       description: |
-        Everything that was acknowledged before the call is in it. The node takes a snapshot and sends it; it serves meanwhile, and
-        sends one backup at a time. Its head has the name of the cluster, the index and term of the entry, the length and the
-        SHA-256. It contains keys and the ids of sessions. `holdfast backup FILE` writes and checks it, `holdfast restore FILE` begins
-        a cluster from it. No body is read.
+        The backup includes everything acknowledged before the call. The node keeps serving, and sends one backup at a time. The file header
+        has the cluster name, log index, term, length and SHA-256. The file contains keys and session ids, so keep it secret. `holdfast
+        backup FILE` downloads and verifies it; `holdfast restore FILE` starts a cluster from it.
       responses:
         "200":
-          description: The file. If it is shorter than its head says, it was cut off.
+          description: The backup file. It is truncated if it is shorter than its header states.
           content: {application/octet-stream: {schema: {type: string, format: binary}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "409": {$ref: "#/components/responses/Conflict"}
@@ -912,7 +909,7 @@ paths:
     get:
       tags: [node]
       operationId: openapi
-      summary: This document.
+      summary: Get the OpenAPI document.
       responses:
         "200":
           description: OpenAPI 3.1.
@@ -946,8 +943,8 @@ paths:
       security: []
       tags: [console]
       operationId: console
-      summary: The console, a page for people that makes the calls described here.
-      description: It contains nothing about the cluster, so it needs no identity. `console` in cluster.yml turns it off.
+      summary: Get the web console.
+      description: "The page contains no cluster data and needs no credentials. `console: false` in cluster.yml disables it."
       responses:
         "200": {description: The page., content: {text/html: {schema: {type: string}}}}
         "304": {description: The browser has this version.}
@@ -958,7 +955,7 @@ paths:
       security: []
       tags: [console]
       operationId: consoleFile
-      summary: A file of the console.
+      summary: Get a static file of the console.
       parameters: [{name: file, in: path, required: true, schema: {type: string, minLength: 1}}]
       responses:
         "200":
@@ -978,10 +975,10 @@ paths:
       security: []
       tags: [node]
       operationId: healthz
-      summary: The process is alive.
+      summary: Check that the process is alive.
       responses:
         "200":
-          description: It is.
+          description: The process is alive.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Alive"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Alive"}}
@@ -992,7 +989,7 @@ paths:
       security: []
       tags: [node]
       operationId: readyz
-      summary: The node is ready for callers.
+      summary: Check that the node can serve requests.
       responses:
         "200":
           description: A leader is known, and this node has applied nearly all that is committed.
@@ -1005,18 +1002,8 @@ paths:
     get:
       tags: [node]
       operationId: metrics
-      summary: For Prometheus.
-      description: >-
-        Of this node alone; all names begin with `holdfast_`. `build_info` has the version. Requests: `http_request_duration_seconds`, `acquire_wait_seconds`,
-        `rejected_total`. Raft: `raft_leader`, `raft_leader_known`, `raft_term`, `raft_commit_lag_entries`, `raft_leader_changes_total`,
-        `raft_frames_rejected_total`, `raft_peers`, `raft_peers_connected`, `ready`, `loop_stalls_total`. Versions: `format_level`, `format_level_max`.
-        Locks: `locks_held`, `waiters`, `sessions`, `grants_total`, `releases_total`, `lease_expired_total`, `sessions_expired_total`, `wait_timeouts_total`,
-        `token_last`. Certificates: `certificate_not_after_seconds`. Disk: `disk_free_bytes`, `journal_fsync_duration_seconds`, `journal_bytes`, `journal_segments`, `log_entries`,
-        `apply_duration_seconds`. Snapshots: `snapshot_index`, `snapshot_bytes`, `snapshot_duration_seconds`,
-        `snapshots_total` by outcome (`taken`, `failed`: an operator should look at the log, `superseded`), `snapshots_sent_total`,
-        `snapshots_installed_total`. The lock service: `closed_keys` by what closes them (`delay`, `in_doubt`, `done`), `checkpoints`,
-        `forced_total`, `deadlocks_total`, `watchers`, `streams`, `watches_ended_total` by reason, `trail_revision`, `trail_first_revision`, `limit_reached_total` by limit.
-        Connections: `http_connections`, `http_connections_ended_total` by reason.
+      summary: Get this node's Prometheus metrics.
+      description: All names begin with `holdfast_`. docs/reference/metrics.md lists them.
       responses:
         "200":
           description: The text exposition format, or OpenMetrics if `Accept` names it.
@@ -1029,8 +1016,8 @@ paths:
 
 components:
   securitySchemes:
-    bearer: {type: http, scheme: bearer, description: "What `holdfast credential new` printed."}
-    certificate: {type: mutualTLS, description: "By a DNS or URI name in its subjectAltName."}
+    bearer: {type: http, scheme: bearer, description: A token from `holdfast credential new`.}
+    certificate: {type: mutualTLS, description: "A client certificate, identified by a DNS or URI name in its subjectAltName."}
 
   parameters:
     consistency:
@@ -1038,8 +1025,8 @@ components:
       in: query
       required: false
       description: |
-        `linearizable`: the answer includes everything that was acknowledged to anybody before the request was made. `local`: this
-        node's own view, also without a leader; the answer has `age_ms`.
+        `linearizable`: the response reflects every write acknowledged before the request. `local`: the response is this node's possibly
+        stale view, needs no leader, and includes `age_ms`.
       schema: {type: string, enum: [linearizable, local], default: linearizable}
 
   requestBodies:
@@ -1195,7 +1182,7 @@ components:
       maxLength: 512
       pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
     SessionId:
-      description: The creator's secret. Make it of 128 random bits.
+      description: A secret that identifies a session. Generate it from 128 random bits.
       type: string
       minLength: 16
       maxLength: 64
@@ -1209,8 +1196,8 @@ components:
     Milliseconds: {type: integer, minimum: 0, maximum: 9007199254740991}
     RequestId:
       description: |
-        The idempotency key of one acquire within its session; never derived from the message that is being processed. Integers
-        count up and can be acknowledged with `settled`; strings are stored until the session ends.
+        The idempotency key of one acquire within its session. Never derive it from the message being processed. Prefer increasing integers,
+        which `settled` frees. Strings are kept until the session ends and count towards `request_ids_per_session_max`.
       type: [integer, string]
       minimum: 0
       maximum: 9007199254740991
@@ -1218,29 +1205,31 @@ components:
       maxLength: 128
       pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
     Owner:
-      description: The name of the holder, for people. At most 256 bytes, without control characters.
+      description: A display name for the holder. At most 256 bytes, without control characters.
       type: string
       maxLength: 256
       pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
     Context:
       description: |
-        Names one task or thread of the session. An acquire that would wait in a circle of such tasks is refused (`deadlock`); requests
-        without a context take no part in that. At most 128 bytes, without control characters.
+        Identifies a task or thread within the session, for deadlock detection. An acquire that would complete a cycle of waiting tasks is
+        refused with `deadlock`. Requests without a context are not checked. At most 128 bytes, without control characters.
       type: string
       maxLength: 128
       pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
-    Mode: {type: string, enum: [exclusive, shared], default: exclusive}
-    Permits: {type: integer, minimum: 1, maximum: 1000000, description: So many may hold the key at once.}
-    OnUnclean: {type: string, enum: [grant, delay, refuse], default: grant}
+    Mode: {type: string, enum: [exclusive, shared]}
+    Permits: {type: integer, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
+    OnUnclean: {type: string, enum: [grant, delay, refuse]}
     Delay: {type: integer, minimum: 1, maximum: 3600000, description: Milliseconds.}
-    Ended: {type: string, enum: [released, completed, expired, forced], description: "The first two are the holder's own calls. A failed hold is `released`."}
+    Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
     ClosedBy:
       type: string
       enum: [delay, in_doubt, done]
-      description: "`delay`: for a while. `in_doubt`: until it is resolved or recovered. `done`: the work was completed; until the result is forgotten."
-    Value: {type: string, maxLength: 4096, description: At most 4096 bytes of UTF-8; the program's own.}
-    Reason: {type: string, minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: Why. The history records it. Not blank.}
-    Operator: {type: string, minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: Who. The history records it. Not blank.}
+      description: |
+        Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered. `done`: until the stored
+        result expires.
+    Value: {type: string, maxLength: 4096, description: "Application data, at most 4096 bytes of UTF-8."}
+    Reason: {type: string, minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The reason for the intervention, recorded in the history. Not blank."}
+    Operator: {type: string, minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The operator's name, recorded in the history. Not blank."}
 
     # The same, or null, which means absent.
     OptionalKey: {type: [string, "null"], minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"}
@@ -1264,13 +1253,14 @@ components:
       pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
 
     # -- requests
+    # Defaults are stated in descriptions, because type generators make a property with `default` required.
     OpenRequest:
       type: object
       additionalProperties: false
       required: [ttl_ms]
       properties:
         ttl_ms: {$ref: "#/components/schemas/Ttl"}
-        session: {$ref: "#/components/schemas/OptionalSessionId", description: The node makes one if it is absent.}
+        session: {$ref: "#/components/schemas/OptionalSessionId", description: Generated by the node if absent. Set it to make retries safe.}
         owner: {$ref: "#/components/schemas/OptionalOwner"}
     SessionRequest:
       type: object
@@ -1292,7 +1282,6 @@ components:
         recover:
           description: Accept a key that an earlier attempt left in doubt, instead of `in_doubt`. The grant then has `recovering`.
           type: [boolean, "null"]
-          default: false
     AcquireRequest:
       description: |
         Exactly one of `key` and `keys`; at least one of `session` and `ttl_ms`; `request_id` and `settled` need `session`. `limit` goes
@@ -1302,30 +1291,31 @@ components:
       type: object
       additionalProperties: false
       properties:
-        key: {$ref: "#/components/schemas/OptionalKey"}
+        key: {$ref: "#/components/schemas/OptionalKey", description: The key to lock.}
         keys:
           type: [array, "null"]
           minItems: 1
           maxItems: 64
           uniqueItems: true
           items: {$ref: "#/components/schemas/Key"}
-        session: {$ref: "#/components/schemas/OptionalSessionId"}
-        ttl_ms: {$ref: "#/components/schemas/OptionalTtl"}
-        wait_ms: {type: [integer, "null"], minimum: 0, maximum: 30000, default: 0}
-        mode: {oneOf: [{$ref: "#/components/schemas/Mode"}, {type: "null"}]}
-        limit: {$ref: "#/components/schemas/OptionalPermits"}
-        on_unclean: {oneOf: [{$ref: "#/components/schemas/OnUnclean"}, {type: "null"}]}
-        delay_ms: {$ref: "#/components/schemas/OptionalDelay"}
-        require_clean: {type: [boolean, "null"], default: false}
-        request_id: {$ref: "#/components/schemas/OptionalRequestId"}
+        session: {$ref: "#/components/schemas/OptionalSessionId", description: The session that will hold the lock.}
+        ttl_ms: {$ref: "#/components/schemas/OptionalTtl", description: Creates a session with this TTL for this one hold.}
+        wait_ms: {type: [integer, "null"], minimum: 0, maximum: 30000, description: How long to wait in the queue; 0 if absent.}
+        mode: {oneOf: [{$ref: "#/components/schemas/Mode"}, {type: "null"}], description: Exclusive if absent.}
+        limit: {$ref: "#/components/schemas/OptionalPermits", description: Makes a shared lock a semaphore with this many permits.}
+        on_unclean: {oneOf: [{$ref: "#/components/schemas/OnUnclean"}, {type: "null"}], description: The policy after an unclean end; `grant` if absent.}
+        delay_ms: {$ref: "#/components/schemas/OptionalDelay", description: How long the keys stay closed after an unclean end.}
+        require_clean: {type: [boolean, "null"], description: Refuse a key whose last hold ended uncleanly; false if absent.}
+        request_id: {$ref: "#/components/schemas/OptionalRequestId", description: Makes retries safe. See `RequestId`.}
         settled:
-          description: Acknowledged up to this integer request id. The ids up to it are not executed again in this session, and their outcomes are deleted.
+          description: |
+            The client will never retry an integer request id up to this one. The session drops their outcomes and refuses them from now on.
           type: [integer, "null"]
           minimum: 0
           maximum: 9007199254740991
-        owner: {$ref: "#/components/schemas/OptionalOwner"}
-        context: {$ref: "#/components/schemas/OptionalContext"}
-        attempt: {oneOf: [{$ref: "#/components/schemas/Attempt"}, {type: "null"}]}
+        owner: {$ref: "#/components/schemas/OptionalOwner", description: A display name for the holder.}
+        context: {$ref: "#/components/schemas/OptionalContext", description: The task or thread. See `Context`.}
+        attempt: {oneOf: [{$ref: "#/components/schemas/Attempt"}, {type: "null"}], description: Marks work that must happen once.}
       allOf:
         - anyOf:
             - {required: [key, session], properties: {key: {type: string}, keys: {type: "null"}, session: {type: string}}}
@@ -1393,7 +1383,7 @@ components:
           type: [integer, "null"]
           minimum: 1
           maximum: 9007199254740991
-          description: Counts the notes of this hold.
+          description: A sequence number among the checkpoints of this hold.
     ForceReleaseRequest:
       type: object
       additionalProperties: false
@@ -1409,7 +1399,7 @@ components:
       required: [key, token, reason, operator]
       properties:
         key: {$ref: "#/components/schemas/Key"}
-        token: {$ref: "#/components/schemas/Token", description: Of the hold that closed it.}
+        token: {$ref: "#/components/schemas/Token", description: The token of the hold that closed the key.}
         reason: {$ref: "#/components/schemas/Reason"}
         operator: {$ref: "#/components/schemas/Operator"}
         result:
@@ -1426,8 +1416,8 @@ components:
       required: [key, fence, highest]
       properties:
         key: {$ref: "#/components/schemas/Key"}
-        fence: {$ref: "#/components/schemas/Token", description: "Of the refused write; lower than `highest`."}
-        highest: {$ref: "#/components/schemas/Token", description: The highest that the resource had seen for the key.}
+        fence: {$ref: "#/components/schemas/Token", description: The fence of the rejected write; lower than `highest`.}
+        highest: {$ref: "#/components/schemas/Token", description: The highest fence that the resource had seen for the key.}
     ExplainRequest:
       type: object
       additionalProperties: false
@@ -1451,7 +1441,7 @@ components:
         key: {$ref: "#/components/schemas/Key"}
         from_ms: {$ref: "#/components/schemas/OptionalCount"}
         to_ms: {$ref: "#/components/schemas/OptionalCount"}
-        after: {$ref: "#/components/schemas/OptionalCount", description: A revision.}
+        after: {$ref: "#/components/schemas/OptionalCount", description: Only events after this revision.}
         limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
     CancelRequest:
       type: object
@@ -1461,13 +1451,13 @@ components:
         session: {$ref: "#/components/schemas/SessionId"}
         request_id: {$ref: "#/components/schemas/RequestId"}
     ReadSessionsRequest:
-      description: "`session_ref` and `token` go with nothing else."
+      description: "`session_ref` and `token` cannot be combined with any other field."
       type: object
       additionalProperties: false
       properties:
-        owner: {$ref: "#/components/schemas/OptionalOwner", description: How it begins.}
+        owner: {$ref: "#/components/schemas/OptionalOwner", description: A prefix of the owner's name.}
         session_ref: {type: [string, "null"], maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-        token: {$ref: "#/components/schemas/OptionalToken", description: Of a hold of the session.}
+        token: {$ref: "#/components/schemas/OptionalToken", description: The token of one of the session's holds.}
         limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
       anyOf:
         - {properties: {session_ref: {type: "null"}, token: {type: "null"}}}
@@ -1478,7 +1468,7 @@ components:
       additionalProperties: false
       properties:
         prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        by: {type: [string, "null"], enum: [waiters, held, null], default: waiters}
+        by: {type: [string, "null"], enum: [waiters, held, null], description: The sort order; `waiters` if absent.}
         limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
     StepDownRequest:
       type: object
@@ -1492,7 +1482,7 @@ components:
       required: [node]
       properties:
         node: {type: string, minLength: 1, description: "Name of a node of the cluster, as in cluster.yml."}
-    NodeName: {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$", description: Each name stands for one node.}
+    NodeName: {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$", description: The unique name of a node.}
     AddMemberRequest:
       type: object
       additionalProperties: false
@@ -1507,7 +1497,7 @@ components:
       required: [node]
       properties: {node: {$ref: "#/components/schemas/NodeName"}}
     ReadRequest:
-      description: As the query of GET /v1/locks. `key` goes with nothing else.
+      description: The query parameters of GET /v1/locks. `key` cannot be combined with any other field.
       type: object
       additionalProperties: false
       properties:
@@ -1519,7 +1509,7 @@ components:
         - {properties: {key: {type: "null"}}}
         - {properties: {prefix: {type: "null"}, limit: {type: "null"}, after: {type: "null"}}}
 
-    # -- answers
+    # -- responses
     Session:
       type: object
       required: [session, ttl_ms, remaining_ms]
@@ -1534,7 +1524,9 @@ components:
       properties:
         remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
         forced:
-          description: Tokens of holds that an operator has ended. Repeated until they are released.
+          description: |
+            Tokens of this session's holds that an operator has ended. Stop their work. Every renewal lists them until the client releases
+            them.
           type: array
           items: {$ref: "#/components/schemas/Token"}
     SessionClosed:
@@ -1549,18 +1541,20 @@ components:
       properties:
         token: {$ref: "#/components/schemas/Token"}
         ended: {$ref: "#/components/schemas/Ended"}
-        floor: {$ref: "#/components/schemas/Token", description: Only of a forced end; the resource refuses what is below it.}
-        resolved: {type: boolean, const: true, description: Only if an operator has looked into the unclean end.}
+        floor: {$ref: "#/components/schemas/Token", description: Only after a forced release. The resource should reject lower fences.}
+        resolved: {type: boolean, const: true, description: Only if an operator has resolved the unclean end.}
         failed: {type: boolean, const: true, description: Only if the hold was released with its work unfinished.}
     CheckpointNote:
       type: object
       additionalProperties: false
       required: [token, value]
       properties:
-        token: {$ref: "#/components/schemas/Token", description: Of the hold that wrote it.}
+        token: {$ref: "#/components/schemas/Token", description: The token of the hold that stored the checkpoint.}
         value: {$ref: "#/components/schemas/Value"}
     Closure:
-      description: A free key that is not granted, and the hold that closed it. If `ended` is `released`, that hold failed. A result stored by an operator has a token of its own.
+      description: |
+        A closed key and the hold that closed it. If `ended` is `released`, that hold failed. A result stored by an operator has its own
+        token.
       type: object
       additionalProperties: false
       required: [key, by, token, ended, remaining_ms, result]
@@ -1577,11 +1571,12 @@ components:
       required: [closed, next]
       properties:
         closed: {type: array, items: {$ref: "#/components/schemas/Closure"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Null at the end.}
+        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
     Blocked:
-      description: One step of a circle. This task waits for `key`, which the next one holds under `token`; the last waits for the first.
+      description: |
+        One step of a deadlock cycle. This task waits for `key`, which the next task holds under `token`; the last waits for the first.
       type: object
       additionalProperties: false
       required: [session_ref, context, owner, key, token]
@@ -1590,14 +1585,14 @@ components:
         context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
         owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
         key: {$ref: "#/components/schemas/Key"}
-        token: {oneOf: [{$ref: "#/components/schemas/Token"}, {type: "null"}], description: "Null: the next one waits for `key` ahead of it."}
+        token: {oneOf: [{$ref: "#/components/schemas/Token"}, {type: "null"}], description: Null if the next task is ahead in the queue of `key` instead of holding it.}
     Completed:
       type: object
       additionalProperties: false
       required: [completed, remaining_ms]
       properties:
         completed: {type: boolean, const: true}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds", description: For how long the result is still remembered.}
+        remaining_ms: {$ref: "#/components/schemas/Milliseconds", description: The remaining retention time of the result.}
     CheckpointWritten:
       type: object
       additionalProperties: false
@@ -1616,9 +1611,7 @@ components:
       required: [noted]
       properties: {noted: {type: boolean}}
     LateWrites:
-      description: |
-        The latest 20 writes with an old fence that resources have refused, oldest first, as far as this node was told of them since it
-        started.
+      description: The latest 20 writes that resources rejected for a stale fence, oldest first, as reported to this node since it started.
       type: array
       maxItems: 20
       items:
@@ -1627,9 +1620,9 @@ components:
         required: [key, fence, highest, wall_ms]
         properties:
           key: {$ref: "#/components/schemas/Key"}
-          fence: {$ref: "#/components/schemas/Token", description: Of the refused write.}
-          highest: {$ref: "#/components/schemas/Token", description: The highest that the resource had seen for the key.}
-          wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "When this node was told: Unix milliseconds by its clock, for people."}
+          fence: {$ref: "#/components/schemas/Token", description: The fence of the rejected write.}
+          highest: {$ref: "#/components/schemas/Token", description: The highest fence that the resource had seen for the key.}
+          wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "When this node received the report, in Unix milliseconds."}
     Resolved:
       type: object
       additionalProperties: false
@@ -1643,8 +1636,8 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         fence:
           description: |
-            What the resource compares. Of an exclusive hold the token. Of a shared one the token that opened the present shared phase of
-            the key; of several keys an object with that of each. Null with a `limit`: no comparison can work there.
+            The number to send with every write to the protected resource. For an exclusive hold it is the token. For a shared hold it is
+            the token that opened the key's current shared phase, or a map by key if there are several keys. Null for a semaphore (`limit`).
           anyOf:
             - {$ref: "#/components/schemas/Token"}
             - {type: "null"}
@@ -1655,8 +1648,8 @@ components:
         remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
         previous:
           description: |
-            Of a grant of one key: its last hold before this one, or null. Of several keys: an object with each key and that of it.
-            Null means that none is remembered above `previous_horizon`.
+            How the key's last hold ended, or a map by key if there are several keys. Null if the key had no hold with a token above
+            `previous_horizon`.
           anyOf:
             - {$ref: "#/components/schemas/Previous"}
             - {type: "null"}
@@ -1664,7 +1657,7 @@ components:
               additionalProperties: {oneOf: [{$ref: "#/components/schemas/Previous"}, {type: "null"}]}
         previous_horizon: {$ref: "#/components/schemas/Count", description: Holds with a token up to this one may have been forgotten.}
         checkpoint:
-          description: How far the work of this key has come, in the same manner as `previous`.
+          description: The key's latest checkpoint or null, or a map by key if there are several keys.
           anyOf:
             - {$ref: "#/components/schemas/CheckpointNote"}
             - {type: "null"}
@@ -1730,8 +1723,8 @@ components:
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous]
       properties:
         key: {$ref: "#/components/schemas/Key"}
-        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, the longest first."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "All that there are, if they are more than `holders` has."}
+        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, oldest first."}
+        holder_count: {$ref: "#/components/schemas/Count", description: "The total number of holders, if `holders` is truncated."}
         waiters:
           description: The head of the queue, at most 100, in the order in which they will be granted.
           type: array
@@ -1773,14 +1766,14 @@ components:
       required: [p50, max]
       properties: {p50: {$ref: "#/components/schemas/Milliseconds"}, max: {$ref: "#/components/schemas/Milliseconds"}}
     Explanation:
-      description: A `Lock`, and why its waiters wait. There is no circle among them, for the one who would close it is refused.
+      description: A `Lock` with the holds that block each waiter.
       type: object
       additionalProperties: false
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous, grants, late_writes]
       properties:
         key: {$ref: "#/components/schemas/Key"}
-        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, the longest first."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "All that there are, if they are more than `holders` has."}
+        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, oldest first."}
+        holder_count: {$ref: "#/components/schemas/Count", description: "The total number of holders, if `holders` is truncated."}
         waiters: {type: array, items: {$ref: "#/components/schemas/ExplainedWaiter"}}
         queue_length: {$ref: "#/components/schemas/Count"}
         closed: {oneOf: [{$ref: "#/components/schemas/Closure"}, {type: "null"}]}
@@ -1789,7 +1782,7 @@ components:
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
         grants:
-          description: Over the records of this key in the event log, that is, since `since_revision`. Null if there are none.
+          description: Statistics of this key's grants since `since_revision`. The durations are null without any.
           type: object
           additionalProperties: false
           required: [count, waited_ms, held_ms, since_revision]
@@ -1801,8 +1794,8 @@ components:
         late_writes: {$ref: "#/components/schemas/LateWrites"}
     Record:
       description: |
-        One thing that happened. `granted`: a hold began. `ended`: it ended. `resolved`: an operator opened what was closed under this token.
-        `forgotten`: a result is remembered no longer. What does not apply to a kind is absent.
+        An event of the history. `granted`: a hold began. `ended`: a hold ended. `resolved`: an operator reopened the key that this token
+        closed. `forgotten`: a stored result expired. Fields that do not apply to the kind are absent.
 
         The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key as
         done instead of opening it.
@@ -1813,15 +1806,15 @@ components:
         revision: {type: integer, minimum: 1, maximum: 9007199254740991, description: "1, 2, 3, ... over the whole cluster."}
         kind: {type: string, enum: [granted, ended, resolved, forgotten]}
         cluster_ms: {$ref: "#/components/schemas/Milliseconds"}
-        wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "Unix milliseconds by the leader's clock, for people."}
+        wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "Unix milliseconds by the leader's clock, for display only."}
         token: {$ref: "#/components/schemas/Token"}
         keys: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Key"}}
         owner: {$ref: "#/components/schemas/Owner"}
         context: {$ref: "#/components/schemas/Context"}
         mode: {$ref: "#/components/schemas/Mode"}
         limit: {$ref: "#/components/schemas/Permits"}
-        waited_ms: {$ref: "#/components/schemas/Milliseconds", description: "Of `granted`."}
-        held_ms: {$ref: "#/components/schemas/Milliseconds", description: "Of `ended`."}
+        waited_ms: {$ref: "#/components/schemas/Milliseconds", description: The time in the queue; only with `granted`.}
+        held_ms: {$ref: "#/components/schemas/Milliseconds", description: The duration of the hold; only with `ended`.}
         ended: {$ref: "#/components/schemas/Ended"}
         operator: {$ref: "#/components/schemas/Operator"}
         reason: {$ref: "#/components/schemas/Reason"}
@@ -1832,8 +1825,8 @@ components:
       properties:
         key: {$ref: "#/components/schemas/Key"}
         records: {type: array, items: {$ref: "#/components/schemas/Record"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}], description: Null at the end.}
-        first_revision: {$ref: "#/components/schemas/Count", description: "The oldest that is kept, of any key: what was before it is not known here."}
+        next: {oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
+        first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision of any key.}
         last_revision: {$ref: "#/components/schemas/Count"}
         late_writes: {$ref: "#/components/schemas/LateWrites"}
         consistency: {$ref: "#/components/schemas/Local"}
@@ -1852,8 +1845,8 @@ components:
       additionalProperties: false
       required: [revision, first_revision, node]
       properties:
-        revision: {$ref: "#/components/schemas/Count", description: What follows it is sent.}
-        first_revision: {$ref: "#/components/schemas/Count", description: The oldest that is kept.}
+        revision: {$ref: "#/components/schemas/Count", description: The stream starts after this revision.}
+        first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision.}
         node: {type: string}
     EventGone:
       description: "Data of the event `gone`."
@@ -1866,8 +1859,8 @@ components:
         first_revision: {$ref: "#/components/schemas/Count"}
     HolderLease:
       description: |
-        A holder, and how its lease stands. `ttl_ms` less `remaining_ms` is the time since the last renewal. A client renews it about every
-        third of `ttl_ms`: one that is much later is stopped, cut off, or gone.
+        A holder and its lease. `ttl_ms` minus `remaining_ms` is the time since the last renewal. Clients renew about every third of
+        `ttl_ms`; a much longer time means that the client is paused, partitioned or dead.
       type: object
       additionalProperties: false
       required: [token, session_ref, owner, context, mode, held_ms, ttl_ms, remaining_ms]
@@ -1893,12 +1886,12 @@ components:
             required: [key, holder, waits_for, holder_count, queue_length, waited_ms]
             properties:
               key: {$ref: "#/components/schemas/Key"}
-              holder: {oneOf: [{$ref: "#/components/schemas/HolderLease"}, {type: "null"}], description: The one who has held it the longest.}
+              holder: {oneOf: [{$ref: "#/components/schemas/HolderLease"}, {type: "null"}], description: The oldest holder.}
               waits_for: {type: array, items: {$ref: "#/components/schemas/Key"}, description: The keys that this holder itself waits for.}
               holder_count: {$ref: "#/components/schemas/Count"}
               queue_length: {$ref: "#/components/schemas/Count"}
-              waited_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: Of the first in the queue.}
-        late_writes: {$ref: "#/components/schemas/LateWrites", description: Of the keys that begin with the prefix.}
+              waited_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: How long the first waiter has waited.}
+        late_writes: {$ref: "#/components/schemas/LateWrites", description: Rejected writes for keys under the prefix.}
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
     WaitChain:
@@ -1917,7 +1910,7 @@ components:
             properties:
               key: {$ref: "#/components/schemas/Key"}
               holder: {$ref: "#/components/schemas/HolderLease"}
-              waits_for: {type: array, items: {$ref: "#/components/schemas/Key"}, description: The keys that it waits for; empty if for nothing.}
+              waits_for: {type: array, items: {$ref: "#/components/schemas/Key"}, description: The keys that this holder waits for.}
         cycle: {type: boolean, description: The last link waits for an earlier one.}
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
@@ -1938,7 +1931,7 @@ components:
               ttl_ms: {$ref: "#/components/schemas/Milliseconds"}
               remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
               holds:
-                description: The oldest. `hold_count` counts all.
+                description: The oldest holds. `hold_count` is the total.
                 type: array
                 maxItems: 100
                 items:
@@ -1953,7 +1946,7 @@ components:
                     held_ms: {$ref: "#/components/schemas/Milliseconds"}
               hold_count: {$ref: "#/components/schemas/Count"}
               waits:
-                description: The oldest. `wait_count` counts all.
+                description: The oldest waits. `wait_count` is the total.
                 type: array
                 maxItems: 100
                 items:
@@ -1974,7 +1967,7 @@ components:
       additionalProperties: false
       required: [node, findings]
       properties:
-        node: {type: string, description: The one that answers.}
+        node: {type: string, description: The name of the responding node.}
         findings:
           type: array
           items:
@@ -1985,14 +1978,14 @@ components:
               check: {type: string}
               severity: {type: string, enum: [warning, bad]}
               nodes: {type: array, items: {type: string}}
-              seen: {type: string, description: "A sentence for people, as `advice`; both may change."}
+              seen: {type: string, description: "The observation. Like `advice`, it is display text that may change."}
               advice: {type: string}
     LockPage:
       type: object
       required: [locks, next]
       properties:
         locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Null at the end.}
+        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
     Check:
@@ -2012,7 +2005,7 @@ components:
       required: [cluster, node, leader, term, nodes, commit_index, applied_index, cluster_time_ms, epoch]
       properties:
         cluster: {type: string}
-        node: {type: string, description: The one that answers.}
+        node: {type: string, description: The name of the responding node.}
         leader: {type: [string, "null"]}
         term: {$ref: "#/components/schemas/Count"}
         nodes:
@@ -2026,16 +2019,16 @@ components:
               raft: {type: string}
               state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
               match_index:
-                description: The last log index that it is known to have on disk; null where this node does not know.
+                description: The last log index known to be on that member's disk, or null if unknown.
                 oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}]
-              votes: {type: boolean, description: "False: it has joined, and has not caught up yet."}
+              votes: {type: boolean, description: False for a learner that is still catching up.}
         commit_index: {$ref: "#/components/schemas/Count"}
         applied_index: {$ref: "#/components/schemas/Count"}
-        cluster_time_ms: {$ref: "#/components/schemas/Milliseconds", description: No wall clock; compare it with nothing but itself.}
-        epoch: {$ref: "#/components/schemas/Count", description: Of the addresses in cluster.yml that this node goes by.}
+        cluster_time_ms: {$ref: "#/components/schemas/Milliseconds", description: The replicated lease clock. It is unrelated to wall time.}
+        epoch: {$ref: "#/components/schemas/Count", description: The `epoch` of the cluster.yml whose addresses this node uses.}
         state_hash:
           type: string
-          description: Of the state after the entry `applied_index`, in hexadecimal. Only if the query asked for it.
+          description: The hexadecimal hash of the state at `applied_index`. Only if requested.
     Reloaded:
       type: object
       required: [epoch]
@@ -2066,10 +2059,10 @@ components:
         - limits
       properties:
         cluster: {type: string}
-        node: {type: string, description: The one that answers.}
-        version: {type: string, description: Of Holdfast.}
+        node: {type: string, description: The name of the responding node.}
+        version: {type: string, description: The Holdfast version.}
         format_levels:
-          description: Of the log (`current`), and which ones this version knows.
+          description: The log's current format level, and the range that this version supports.
           type: object
           required: [current, min, max]
           properties:
@@ -2080,16 +2073,16 @@ components:
         term: {$ref: "#/components/schemas/Count"}
         ready: {type: boolean}
         lag_ms:
-          description: For how long it has been behind the commit index of its leader; null if it never caught up.
+          description: How long the node has been behind the leader's commit index; null if it never caught up.
           oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}]
         commit_index: {$ref: "#/components/schemas/Count"}
         applied_index: {$ref: "#/components/schemas/Count"}
-        leader_changes: {$ref: "#/components/schemas/Count", description: Leaders that this process has seen come.}
+        leader_changes: {$ref: "#/components/schemas/Count", description: Leader changes since this process started.}
         clock_us:
           $ref: "#/components/schemas/Count"
-          description: CLOCK_BOOTTIME of its machine in microseconds. Only the difference of two of them is meaningful.
-        boot: {$ref: "#/components/schemas/Count", description: How often its data directory has been opened.}
-        stalls: {$ref: "#/components/schemas/Count", description: How often its loop was held up for half an election time.}
+          description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.
+        boot: {$ref: "#/components/schemas/Count", description: How often the data directory has been opened.}
+        stalls: {$ref: "#/components/schemas/Count", description: How often the event loop stalled for half an election timeout.}
         peers:
           type: array
           items:
@@ -2098,10 +2091,10 @@ components:
             properties:
               name: {type: string}
               connected: {type: boolean}
-              version: {type: [string, "null"], description: null if it has not said.}
+              version: {type: [string, "null"], description: Null if the peer has not reported its version.}
               format_level_max: {type: [integer, "null"]}
         syncs:
-          description: Of the journal, over the last thousand at most.
+          description: Durations of up to 1000 recent journal syncs.
           type: object
           required: [count, median_us, p99_us, longest_us]
           properties:
@@ -2116,7 +2109,7 @@ components:
             journal_bytes: {$ref: "#/components/schemas/Count"}
             log_entries: {$ref: "#/components/schemas/Count"}
             snapshot_index: {$ref: "#/components/schemas/Count"}
-            free_bytes: {type: [integer, "null"], description: Of the file system of its data directory.}
+            free_bytes: {type: [integer, "null"], description: Free space on the file system of the data directory.}
         certificates:
           type: array
           items:
@@ -2128,11 +2121,11 @@ components:
               not_after_ms: {type: [integer, "null"], description: Unix milliseconds; null if it cannot be read.}
               error: {type: [string, "null"]}
         settings:
-          description: Those that ought to be the same on all nodes, as text or as a digest.
+          description: The settings that must match on all nodes, as text or as a digest.
           type: object
           additionalProperties: {type: string}
         locks:
-          description: What the log says there is; `*_total` since the cluster began.
+          description: Counts from the lock table. `*_total` counts since the cluster was created.
           type: object
           required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes]
           properties:
@@ -2144,11 +2137,11 @@ components:
             releases_total: {$ref: "#/components/schemas/Count"}
             expired_total: {$ref: "#/components/schemas/Count"}
             forced_total: {$ref: "#/components/schemas/Count"}
-            delayed: {$ref: "#/components/schemas/Count", description: "Closed keys, by what closes them."}
+            delayed: {$ref: "#/components/schemas/Count", description: Keys closed for a delay.}
             in_doubt: {$ref: "#/components/schemas/Count"}
             done: {$ref: "#/components/schemas/Count"}
             attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt. They count towards `done_max` together with `done`.}
-            done_bytes: {$ref: "#/components/schemas/Count", description: Of stored results and of the room that held attempts reserve.}
+            done_bytes: {$ref: "#/components/schemas/Count", description: "The size of stored results, plus the space that held attempts reserve."}
         limits:
           description: Replicated limits of cluster.yml.
           type: object
@@ -2174,7 +2167,7 @@ components:
         type: {type: string}
         title: {type: string}
         status: {type: integer, minimum: 400, maximum: 599}
-        detail: {type: string, description: A sentence for people; it may change.}
+        detail: {type: string, description: A message for display; it may change.}
         code:
           type: string
           enum:
@@ -2203,19 +2196,19 @@ components:
             - no_leader
             - overloaded
             - unknown_outcome
-        field: {type: string, description: "What to mend: `ttl_ms`, `keys[3]`, a query parameter's name, or `body`."}
+        field: {type: string, description: "The invalid input: `ttl_ms`, `keys[3]`, a query parameter's name, or `body`."}
         limit: {type: string, description: The name of the limit that is reached.}
         ended: {$ref: "#/components/schemas/Ended", description: How the hold ended.}
         holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "With `held`: at most 100."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "With `held`: all that there are, if they are more than `holders` has."}
+        holder_count: {$ref: "#/components/schemas/Count", description: "With `held`: the total number of holders, if `holders` is truncated."}
         queue_length: {$ref: "#/components/schemas/Count", description: "With `held`."}
         closed: {$ref: "#/components/schemas/Closure", description: "With `closed`, `in_doubt` and `already_done`."}
         cycle:
-          description: "With `deadlock`: the circle that waiting would close. It begins with this request; of a long one, 100 steps."
+          description: "With `deadlock`: the cycle, starting at this request; at most 100 steps."
           type: array
           items: {$ref: "#/components/schemas/Blocked"}
-        first_revision: {$ref: "#/components/schemas/Count", description: "With `no_longer_kept`: the oldest that is kept."}
-        retry_after_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `no_leader`, `overloaded`, and the rate of a quota."}
+        first_revision: {$ref: "#/components/schemas/Count", description: "With `no_longer_kept`: the oldest retained revision."}
+        retry_after_ms: {$ref: "#/components/schemas/Milliseconds", description: "The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas."}
 
   responses:
     Locks:
@@ -2224,10 +2217,10 @@ components:
         application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Lock"}, {$ref: "#/components/schemas/LockPage"}]}}
         application/msgpack: {schema: {anyOf: [{$ref: "#/components/schemas/Lock"}, {$ref: "#/components/schemas/LockPage"}]}}
     BadRequest:
-      description: "`bad_request`: mend `field`."
+      description: "`bad_request`: the input named by `field` is invalid."
       content: &problem {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
     Unauthenticated:
-      description: "`unauthenticated`: show a known credential. Only if `access` is set."
+      description: "`unauthenticated`: credentials are missing or unknown. Only if `access` is set."
       headers:
         WWW-Authenticate: {required: true, schema: {type: string}}
       content: *problem
@@ -2238,46 +2231,49 @@ components:
       description: "`not_found`: there is no such path."
       content: *problem
     NoSuchSession:
-      description: "`no_such_session`: open one."
+      description: "`no_such_session`: the session is unknown; open a new one."
       content: *problem
     NotGranted:
       description: |
-        `held`: another holder has it (`holders`, `queue_length`). `wait_timeout`: the wait ended without a grant. `not_held`: granted to this
-        `request_id` before, and ended since (`ended`). `conflict`: the `request_id` was used for another request, or the key is in use
-        with another `limit`. `deadlock`: waiting would close a circle (`cycle`). `closed`, `in_doubt`, `already_done`: nobody holds it,
-        and it is not granted (`closed`). `payload_mismatch`: the key of the attempt was used with another digest; do not retry.
+        `held`: a key is held or waited for (`holders`, `queue_length`). `wait_timeout`: the wait ended without a grant. `not_held`: this
+        `request_id` was granted earlier and the hold has ended (`ended`). `conflict`: the `request_id` is settled or was used with another
+        body, or the key is in use with another `limit`. `deadlock`: waiting would complete a cycle (`cycle`). `closed`, `in_doubt`,
+        `already_done`: the key is closed (`closed`). `payload_mismatch`: the attempt's key was used with another digest; do not retry.
       content: *problem
     Conflict:
-      description: "`conflict`: the present state does not allow it, such as the same id with another TTL, or too low a format level."
+      description: |
+        `conflict`: the request contradicts the current state, such as a session id reused with another TTL, or too low a format level.
       content: *problem
     NotHeld:
-      description: "`not_held`: it has ended (`ended`), or was never this session's. `conflict`: it is not of the kind that can do this."
+      description: |
+        `not_held`: the hold has ended (`ended`) or never belonged to this session. `conflict`: this kind of hold does not support the call.
       content: *problem
     SessionExpired:
-      description: "`session_expired`: everything that it held has ended."
+      description: "`session_expired`: the session and all its holds have ended; open a session with a new id."
       content: *problem
     NoLongerKept:
-      description: "`no_longer_kept`: what follows that revision is not kept (`first_revision`). Read the locks anew, and watch from now on."
+      description: |
+        `no_longer_kept`: events before `first_revision` were dropped. Read the locks again, and watch from the current revision.
       content: *problem
     TooLarge:
-      description: "`too_large`: send less."
+      description: "`too_large`: the request exceeds the size limit."
       content: *problem
     UnsupportedMediaType:
-      description: "`unsupported_media_type`: JSON or msgpack."
+      description: "`unsupported_media_type`: send JSON or msgpack."
       content: *problem
     LimitReached:
-      description: "`limit_reached`: later (`limit` names it)."
+      description: "`limit_reached`: the limit or quota named by `limit` is exhausted; retry later."
       headers:
         Retry-After: {description: Whole seconds; only with the rate of a quota., schema: {type: integer, minimum: 1}}
       content: *problem
     Internal:
-      description: "`internal`: a fault of the server. May have taken effect."
+      description: "`internal`: a server error. The request may have taken effect."
       content: *problem
     Unavailable:
-      description: "`no_leader` or `overloaded`: took no effect; again after `retry_after_ms`, or another node."
+      description: "`no_leader` or `overloaded`: this request had no effect. Retry after `retry_after_ms`, on any node."
       headers:
         Retry-After: {description: Whole seconds., schema: {type: integer, minimum: 1}}
       content: *problem
     UnknownOutcome:
-      description: "`unknown_outcome`: may have taken effect; ask again with the same `request_id`."
+      description: "`unknown_outcome`: the request may have taken effect. Retry it unchanged, with the same `request_id`."
       content: *problem
