@@ -1,7 +1,4 @@
-"""The figures that the project promises itself, and whether a run has reached them.
-
-Rule: nothing is left out because it looks bad. A figure that was not reached says so, and what was not measured is named.
-"""
+"""Summary figures of a benchmark run, and the regression targets that the terminal report compares them with."""
 
 from __future__ import annotations
 
@@ -16,19 +13,19 @@ NOT_MEASURED = "not measured"
 HELD_LOCKS, HELD_MIB_MAX = 100_000, 100
 CYCLE_CPU_US_MAX = 90
 COMMIT_CPU_US_MAX = 928
-"""Half of what it took when this was promised: 1,855 with the same Python on the same machine."""
+"""The CPU budget of an unbatched commit, summed over all nodes."""
 REFUSED_P99_MS_MAX = 500
-"""A node lets in what it can do within half a second: to say no must not take longer than to be let in."""
+"""The latency budget of a rejection: no more than the half second of work that a node admits."""
 OVERLOAD_MIB_PER_CALLER_MAX = 0.03
-"""What a node may grow by, beyond its memory at the peak, for each caller more, of whom it has a third: a connection with its
-buffers and its task takes some 20 KiB of a node. It must not grow with what was refused."""
+"""The memory budget of a node for each additional caller of the cluster. One connection takes about 20 KiB."""
 JOINING_ACQUIRE_MS_MAX, JOINING_SHARE_MIN = 250, 0.7
 COMMITS_PER_CYCLE = 2
+LEADER_FAULTS = {"killed": "killed", "frozen": "frozen", "handed": "stepped down"}
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One line of the table. `reached` None: it could not be judged."""
+    """A summary figure and its target. `reached` is None without a target or a measurement."""
 
     what: str
     measured: str
@@ -37,7 +34,7 @@ class Figure:
 
 
 def figures(result: dict[str, Any]) -> list[Figure]:
-    """All that can be told from what was measured."""
+    """Return the summary figures of a run, with a placeholder for each missing measurement."""
     measured = result["measurements"]
     found: list[Figure] = []
     for name, judge in JUDGES.items():
@@ -57,7 +54,7 @@ def _below(what: str, value: float, bound: float, unit: str) -> Figure:
 
 
 def cpu_us(row: dict[str, Any], part: str) -> float:
-    """Of one cycle: microseconds in the client (`cpu_client`) or in all servers (`cpu_server`)."""
+    """Return the CPU microseconds of one cycle in the client (`cpu_client`) or in all servers (`cpu_server`)."""
     cost: float = row[part] / row["per_second"] * 1e6
     return cost
 
@@ -72,16 +69,18 @@ def _cycles(measured: dict[str, Any], result: dict[str, Any]) -> Iterator[Figure
         if ("etcd", workers) in rates:
             ratio = rates["holdfast", workers] / rates["etcd", workers]
             yield _at_least(
-                f"lock cycles to etcd, {workers} worker{'s' * (workers > 1)}", ratio, bound
+                f"lock cycles relative to etcd, {workers} worker{'s' * (workers > 1)}", ratio, bound
             )
     best = max(rates.get((f"zookeeper-{each}", 64), 0.0) for each in ("kazoo", "wire"))
     if best:
         ratio = rates["holdfast", 64] / best
-        yield _at_least("lock cycles to ZooKeeper's best client, 64 workers", ratio, 2)
+        yield _at_least("lock cycles relative to ZooKeeper's best client, 64 workers", ratio, 2)
     for workers, bound in ((64, 1.2), (256, 2)):
         if ("redis", workers) in rates:
             ratio = rates["holdfast", workers] / rates["redis", workers]
-            yield _at_least(f"lock cycles to one fsyncing Redis, {workers} workers", ratio, bound)
+            yield _at_least(
+                f"lock cycles relative to one fsyncing Redis, {workers} workers", ratio, bound
+            )
     ours = {row["workers"]: row for row in measured["rows"] if row["contender"] == "holdfast"}
     if 64 in ours:
         cost_us = cpu_us(ours[64], "cpu_client") + cpu_us(ours[64], "cpu_server")
@@ -89,7 +88,7 @@ def _cycles(measured: dict[str, Any], result: dict[str, Any]) -> Iterator[Figure
         yield _below(what, cost_us, CYCLE_CPU_US_MAX, " µs")
     if 1 in ours:
         cost_us = cpu_us(ours[1], "cpu_server") / COMMITS_PER_CYCLE
-        what = "CPU of a commit that nobody shares, all nodes"
+        what = "CPU of an unbatched commit, all nodes"
         yield _below(what, cost_us, COMMIT_CPU_US_MAX, " µs")
     if ("holdfast", 1) in rates:
         facts = result["machine"]
@@ -102,7 +101,7 @@ def _gateway(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
     rates = {row["contender"]: row["per_second"] for row in measured["rows"]}
     if len(rates) == 2:
         ratio = rates["holdfast"] / rates["etcd"]
-        yield _at_least("HTTP and JSON to etcd's gateway, 64 connections", ratio, 1.5)
+        yield _at_least("HTTP throughput relative to etcd's gateway, 64 connections", ratio, 1.5)
 
 
 def _handover(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
@@ -110,14 +109,16 @@ def _handover(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
     ours = rows["holdfast"]
     if "etcd" in rows:
         ratio = ours["per_second"] / rows["etcd"]["per_second"]
-        yield _at_least("hand-over to etcd, 16 waiters", ratio, 6)
+        yield _at_least("hand-overs relative to etcd, 16 waiters", ratio, 6)
     best = max((row["per_second"] for name, row in rows.items() if "zoo" in name), default=0)
     if best:
-        yield _at_least("hand-over to ZooKeeper's best client", ours["per_second"] / best, 1.2)
-    yield _at_least("hand-over, share of one commit at a time", ours["of_limit"], 0.9, "")
+        yield _at_least(
+            "hand-overs relative to ZooKeeper's best client", ours["per_second"] / best, 1.2
+        )
+    yield _at_least("hand-overs relative to the serial commit rate", ours["of_limit"], 0.9, "")
     yield _below("hand-over p99", ours["between_grants_p99_ms"], 5, " ms")
     uneven = ours["worker_max"] / max(1, ours["worker_min"]) - 1
-    yield _below("hand-over, shares of the workers apart by", uneven * 100, 5, " %")
+    yield _below("hand-over, spread of grants between workers", uneven * 100, 5, " %")
 
 
 def _idle(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
@@ -133,10 +134,12 @@ def _held(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
     grown = {row["contender"]: row["mib_for_the_locks_max"] for row in measured["memory"]["rows"]}
     yield _below(f"{locks:,} held locks, memory of a node", grown["holdfast"], bound, " MiB")
     if "etcd" in grown:
-        yield Figure("the same of a node of etcd", f"{grown['etcd']:,.2f} MiB", "", None)
+        yield Figure(
+            f"{locks:,} held locks, memory of an etcd node", f"{grown['etcd']:,.2f} MiB", "", None
+        )
     first, *_, last = measured["throughput"]
     share = last["per_second"] / first["per_second"]
-    what = f"throughput with {last['locks']:,} held locks to {first['locks']:,}"
+    what = f"throughput with {last['locks']:,} held locks relative to {first['locks']:,}"
     yield _at_least(what, share, 0.9, "")
 
 
@@ -147,7 +150,7 @@ def _engine(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
             ratio = rates["engine", in_flight] / rates["prototype", in_flight]
             yield _at_least(f"the log alone to its prototype, {in_flight} in flight", ratio, 0.9)
         ratio = rates["node", in_flight] / rates["engine", in_flight]
-        what = f"the log with the lock table to the log alone, {in_flight} in flight"
+        what = f"log throughput with the lock table relative to without, {in_flight} in flight"
         yield Figure(what, f"{ratio:.2f}", "", None)
 
 
@@ -157,17 +160,19 @@ def _pause(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
 
 
 def _overload(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
-    yield _at_least("goodput under overload to the peak", measured["goodput_of_peak"], 0.9, "")
+    yield _at_least(
+        "goodput under overload relative to the peak", measured["goodput_of_peak"], 0.9, ""
+    )
     lost = measured["steady_lost"]
     yield Figure("renewing sessions lost under overload", lost or "none", "none", lost is None)
     rows = {row["load"]: row for row in measured["rows"]}
     peak, over = rows["peak"], rows["overload"]
     if over["refused_p99_ms"] is not None:
-        what = "a refusal under overload, p99"
+        what = "latency of a rejection under overload, p99"
         yield _below(what, over["refused_p99_ms"], REFUSED_P99_MS_MAX, " ms")
     more = over["mib_max"] - peak["mib_max"]
     bound = OVERLOAD_MIB_PER_CALLER_MAX * (over["callers"] - peak["callers"])
-    yield _below("memory of a node under overload, beyond the peak's", more, bound, " MiB")
+    yield _below("extra memory of a node under overload", more, bound, " MiB")
 
 
 def _failover(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
@@ -175,10 +180,15 @@ def _failover(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
         if row["contender"] == "holdfast":
             p50, p99 = TARGETS_MS[row["kind"]]
             # Of fewer than a hundred rounds the longest is the p99.
-            told = f"p50 {row['p50_ms']:,.0f} ms, longest {row['max_ms']:,.0f} ms"
+            summary = f"p50 {row['p50_ms']:,.0f} ms, longest {row['max_ms']:,.0f} ms"
             bounds = f"p50 under {p50:,} ms" + (f", p99 under {p99:,} ms" if p99 else "")
             reached = row["p50_ms"] < p50 and (p99 is None or row["p99_ms"] < p99)
-            yield Figure(f"nobody gets a lock, leader {row['kind']}", told, bounds, reached)
+            yield Figure(
+                f"time without grants, leader {LEADER_FAULTS[row['kind']]}",
+                summary,
+                bounds,
+                reached,
+            )
 
 
 def _redis_port(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
@@ -186,15 +196,17 @@ def _redis_port(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]
     for workers, bound in ((1, 0.6), (64, 1.0)):
         if ("redis", workers) in rates:
             ratio = rates["holdfast", workers] / rates["redis", workers]
-            what = f"redis-py's lock through the Redis port to one fsyncing Redis, {workers} client{'s' * (workers > 1)}"
+            what = f"redis-py's lock through the Redis port relative to one fsyncing Redis, {workers} client{'s' * (workers > 1)}"
             yield _at_least(what, ratio, bound)
 
 
 def _joining(measured: dict[str, Any], _: dict[str, Any]) -> Iterator[Figure]:
-    while_ = f"while a node joins {measured['locks']:,} held locks"
+    while_ = f"while a node joins a cluster with {measured['locks']:,} held locks"
     longest_ms = measured["acquire_max_ms"]
     yield _below(f"longest acquire {while_}", longest_ms, JOINING_ACQUIRE_MS_MAX, " ms")
-    yield _at_least(f"lock cycles {while_}, to before", measured["share"], JOINING_SHARE_MIN, "")
+    yield _at_least(
+        f"lock cycles {while_}, relative to before", measured["share"], JOINING_SHARE_MIN, ""
+    )
 
 
 JUDGES = {

@@ -1,9 +1,9 @@
-"""From the result of a run: what a terminal shows, the charts, docs/internals/performance.md, and the headline of README.md.
+"""Render a benchmark result as a terminal report, charts, the performance page and the README's figures.
 
-    python bench/report.py bench/results/latest.json               the table, and charts into bench/results/charts
-    python bench/report.py bench/results/published.json --publish  the pages and the charts anew
+    python bench/report.py bench/results/latest.json               print the report; draw into bench/results/charts
+    python bench/report.py bench/results/published.json --publish  also update the pages between their markers
 
-Rule: nothing is measured here, and no figure on these pages is written by hand: each stands between the two markers of its page.
+Targets and installation hints appear only in the terminal. The page shows every figure and the caveats of the run.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from measuring import DISTURBED_CORES, FOLDER
-from promises import NOT_MEASURED, Figure, figures
+from promises import NOT_MEASURED, figures
 from tables import grid_of_headline, tables
 
 PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
@@ -25,11 +25,9 @@ PAGE_COLUMNS = 140
 BEGIN, END = "<!-- figures: written by bench/report.py -->", "<!-- end of figures -->"
 MARKS = {True: "reached", False: "not reached", None: ""}
 
-# -- how it is told --------------------------------------------------------------------------------
-
 
 def collected(result: dict[str, Any], fact: str) -> dict[str, str]:
-    """`missing` or `versions` of all measurements together."""
+    """Merge the `missing` or `versions` entries of all measurements."""
     found: dict[str, str] = {}
     for measured in result["measurements"].values():
         found |= measured.get(fact, {})
@@ -37,39 +35,48 @@ def collected(result: dict[str, Any], fact: str) -> dict[str, str]:
 
 
 def disturbances(result: dict[str, Any]) -> list[str]:
-    """What strangers on the machine may have spoilt, and what was done only at the second try."""
+    """Describe the measurements that competed for CPU or needed a retry."""
     found = []
     for name, measured in result["measurements"].items():
         rows = measured.get("rows", measured.get("throughput", []))
         cores = [row.get("cpu_other_max", row.get("cpu_other", 0.0)) for row in rows]
-        spoilt = [each for each in cores if each > DISTURBED_CORES]
-        if spoilt:
+        disturbed = [each for each in cores if each > DISTURBED_CORES]
+        if disturbed:
             found.append(
-                f"disturbed: {name}: others used up to {max(spoilt):.2f} cores meanwhile, "
-                f"in {len(spoilt)} of {len(rows)} rows"
+                f"Other programs used up to {max(disturbed):.2f} cores during `{name}`, "
+                f"in {len(disturbed)} of {len(rows)} rows."
             )
-        found += [f"done at the second try: {name}: {why}" for why in measured.get("retried", [])]
+        found += [
+            f"`{name}` needed a second attempt ({why})." for why in measured.get("retried", [])
+        ]
     return found
 
 
+def caveats(result: dict[str, Any]) -> list[str]:
+    """Return sentences on the conditions that limit the accuracy of a run."""
+    return [
+        *disturbances(result),
+        *(
+            f"`{name}` was measured separately, on {run['at'][:10]} at commit `{run['commit']}`."
+            for name, run in result.get("apart", {}).items()
+        ),
+        *(["This was a quick run, so its figures are approximate."] if result.get("quick") else []),
+    ]
+
+
 def remarks(result: dict[str, Any]) -> list[str]:
-    """Whatever has to be known beside the figures."""
+    """Return the missing programs, failures and caveats for the terminal report."""
     return [
         *(f"not found: {name}: {why}" for name, why in collected(result, "missing").items()),
         *(f"failed: {name}: {why}" for name, why in result["failed"].items()),
-        *disturbances(result),
-        *(
-            f"of another run, on {run['at'][:10]} at commit `{run['commit']}`: {name}"
-            for name, run in result.get("apart", {}).items()
-        ),
-        *(["a quick run: its figures are a first look"] if result.get("quick") else []),
+        *caveats(result),
     ]
 
 
 def text(result: dict[str, Any]) -> str:
-    """For a terminal."""
+    """Return the terminal report, which compares each figure with its target."""
     lines = [
-        f"{each.what:58} {each.measured:>24}   {each.to_reach:32} {MARKS[each.reached].upper()}"
+        f"{each.what:84} {each.measured:>24}   {each.to_reach:32} {MARKS[each.reached].upper()}"
         for each in figures(result)
     ]
     for table in tables(result):
@@ -80,12 +87,16 @@ def text(result: dict[str, Any]) -> str:
 
 
 def markdown(result: dict[str, Any]) -> str:
-    """The part of docs/internals/performance.md between its markers."""
+    """Return the part of docs/internals/performance.md between its markers."""
     facts = result["machine"]
-    told = ", ".join(f"{name} {version}" for name, version in collected(result, "versions").items())
+    versions = ", ".join(
+        f"{name} {version}" for name, version in collected(result, "versions").items()
+    )
     found = figures(result)
-    measured = [each for each in found if each.measured != NOT_MEASURED]
+    measured = [[each.what, each.measured] for each in found if each.measured != NOT_MEASURED]
     missing = [each.what for each in found if each.measured == NOT_MEASURED]
+    # The prototype of the log is an optional input that is not in the repository.
+    missing += sorted({*collected(result, "missing"), *result["failed"]} - {*missing, "prototype"})
     lines = [
         *headline(result),
         _wrapped(
@@ -94,18 +105,18 @@ def markdown(result: dict[str, Any]) -> str:
             f"before any server ran, one `fdatasync` of 4 KiB took {facts['fdatasync_us']:.0f} µs "
             f"({facts['fdatasync_of_three_us']:.0f} µs when three processes did it at a time, as three nodes do), "
             f"a round trip to another process over loopback {facts['round_trip_us']:.0f} µs, "
-            f"and the load average was {facts['load_average']}. {told}."
+            f"and the load average was {facts['load_average']}. {versions}."
         ),
         "",
-        _wrapped(python_told(result)),
+        _wrapped(describe_python(result)),
         "",
-        *_markdown_grid([["figure", "measured", "to reach", ""], *map(_row, measured)]),
+        *_markdown_grid([["figure", "measured"], *measured]),
         "",
     ]
     for table in tables(result):
         lines += [f"{table.title}:", "", *_markdown_grid(table.grid()), ""]
-    lines += [f"* {each}" for each in remarks(result)]
-    lines += [f"* not measured in this run: {', '.join(missing)}"] if missing else []
+    lines += caveats(result)
+    lines += [f"Not measured in this run: {', '.join(missing)}."] if missing else []
     lines += [
         "",
         *(f"![{path.stem}](performance/{path.name})" for path in sorted(CHARTS.glob("*.svg"))),
@@ -113,18 +124,18 @@ def markdown(result: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def python_told(result: dict[str, Any]) -> str:
-    """With which Python all of it ran, and what another build of it would have cost."""
+def describe_python(result: dict[str, Any]) -> str:
+    """Describe the Python build of the run, and the CPU cost of another build."""
     facts = result["machine"]
-    told = f"Clients and nodes ran on Python {facts['python']}, {facts['python_build']}."
+    sentence = f"Clients and nodes ran on Python {facts['python']}, {facts['python_build']}."
     builds = result["measurements"].get("python_builds")
     if builds is None:
-        return told
+        return sentence
     other = builds["other"]
     share = other["cycle_us"] / builds["this"]["cycle_us"] - 1
     than = "more" if share >= 0 else "less"
     return (
-        f"{told} With Python {other['python']}, {other['build']}, a lock cycle takes {abs(share):.0%} {than} CPU time "
+        f"{sentence} With Python {other['python']}, {other['build']}, a lock cycle takes {abs(share):.0%} {than} CPU time "
         f"(64 workers, client and nodes; the median of {builds['rounds']} runs each, in turn)."
     )
 
@@ -144,22 +155,12 @@ def headline(result: dict[str, Any]) -> list[str]:
 
 
 def readme(result: dict[str, Any]) -> str:
-    """The part of README.md between its markers."""
+    """Return the part of README.md between its markers."""
     return "\n".join([*headline(result), *_markdown_grid(grid_of_headline(result))])
 
 
 def _wrapped(text: str) -> str:
     return textwrap.fill(text, PAGE_COLUMNS, break_long_words=False, break_on_hyphens=False)
-
-
-def _row(figure: Figure) -> list[str]:
-    mark = MARKS[figure.reached]
-    return [
-        figure.what,
-        figure.measured,
-        figure.to_reach,
-        f"**{mark}**" if mark == "not reached" else mark,
-    ]
 
 
 def _markdown_grid(grid: list[list[str]]) -> list[str]:
@@ -168,7 +169,7 @@ def _markdown_grid(grid: list[list[str]]) -> list[str]:
 
 
 def publish(result: dict[str, Any]) -> None:
-    """Write the parts of both pages, and the charts, anew. Without lock cycles the README stays as it is."""
+    """Update the charts and the page, and the README if lock cycles were measured."""
     from charts import draw
 
     draw(result, CHARTS)
@@ -181,7 +182,7 @@ def _replace(page: Path, figures_part: str) -> None:
     before, found, rest = page.read_text().partition(BEGIN)
     _, ended, after = rest.partition(END)
     if not found or not ended:
-        raise SystemExit(f"{page} has lost its markers")
+        raise SystemExit(f"{page} lacks the markers {BEGIN} and {END}; restore them")
     page.write_text(f"{before}{BEGIN}\n\n{figures_part}\n\n{END}{after}")
 
 

@@ -1,7 +1,4 @@
-"""The tables of a result, which a terminal and the page tell each in its own way.
-
-Rule: a table is a grid of texts. What was not measured is an empty cell, so that no other moves; a line without any is left out.
-"""
+"""Tables of benchmark results, shared by the terminal report and the performance page."""
 
 from __future__ import annotations
 
@@ -9,14 +6,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from failover import TARGETS_MS
 from peers import CONTENDERS
-from promises import cpu_us
+from promises import LEADER_FAULTS, cpu_us
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """`columns` and `rows` are (name, how it is told); a cell that was not measured is empty."""
+    """A table of text cells. `columns` and `rows` are (key, label) pairs; unmeasured cells are empty."""
 
     title: str
     columns: list[tuple[Any, str]]
@@ -24,8 +20,8 @@ class Table:
     cells: dict[tuple[str, Any], str]
 
     def grid(self) -> list[list[str]]:
-        """The heads of the columns, then the lines that have a cell at all."""
-        lines = [["", *(told for _, told in self.columns)]]
+        """Return the header row and all rows that have a measurement."""
+        lines = [["", *(label for _, label in self.columns)]]
         for name, label in self.rows:
             cells = [self.cells.get((name, column), "") for column, _ in self.columns]
             if any(cells):
@@ -36,8 +32,8 @@ class Table:
 TITLES = [(each.name, each.title) for each in CONTENDERS]
 ENGINES = [
     ("prototype", "the throw-away prototype"),
-    ("engine", "the engine, a machine that does nothing"),
-    ("node", "a node: the same with the lock table"),
+    ("engine", "the engine with an empty state machine"),
+    ("node", "the engine with the lock table"),
 ]
 
 
@@ -46,7 +42,7 @@ def tables(result: dict[str, Any]) -> Iterator[Table]:
     if "cycles" in measured:
         rows = {(row["contender"], row["workers"]): row for row in measured["cycles"]["rows"]}
         yield _by_count(
-            "Lock cycles a second (acquire p50 in ms) with so many workers",
+            "Lock cycles a second (acquire p50 in ms), by number of workers",
             TITLES,
             {
                 at: f"{row['per_second']:,.0f} ({row['acquire_p50_ms']:.2f})"
@@ -54,7 +50,7 @@ def tables(result: dict[str, Any]) -> Iterator[Table]:
             },
         )
         yield _by_count(
-            "Microseconds of CPU that one cycle costs (client + all servers) with so many workers",
+            "Microseconds of CPU that one cycle costs (client + all servers), by number of workers",
             TITLES,
             {
                 at: f"{_cost(row, 'cpu_client')} + {_cost(row, 'cpu_server')}"
@@ -68,12 +64,12 @@ def tables(result: dict[str, Any]) -> Iterator[Table]:
     if "engine" in measured:
         rows = {(row["who"], row["in_flight"]): row for row in measured["engine"]["rows"]}
         yield _by_count(
-            "Operations a second of the log alone (p50 in ms), in the process of the leader, with so many in flight",
+            "Operations a second of the log alone (p50 in ms), in the leader's process, by operations in flight",
             ENGINES,
             {at: f"{row['rate']:,.0f} ({row['p50_ms']:.2f})" for at, row in rows.items()},
         )
         yield _by_count(
-            "Milliseconds that a sync of the leader's journal took meanwhile",
+            "Milliseconds per sync of the leader's journal in those runs",
             ENGINES,
             {at: f"{row['sync_ms']:.2f}" for at, row in rows.items()},
         )
@@ -82,8 +78,8 @@ def tables(result: dict[str, Any]) -> Iterator[Table]:
     if "failover" in measured:
         rows = {(row["contender"], row["kind"]): row for row in measured["failover"]["rows"]}
         yield Table(
-            "Milliseconds in which nobody gets a lock, p50 (longest), when the leader is",
-            [(kind, kind) for kind in TARGETS_MS],
+            "Milliseconds without grants, p50 (longest), by what happened to the leader",
+            list(LEADER_FAULTS.items()),
             [(each.name, each.service) for each in CONTENDERS],
             {at: f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})" for at, row in rows.items()},
         )
@@ -98,10 +94,10 @@ def _cost(row: dict[str, Any], part: str) -> str:
 
 
 def _calls_table(rows: list[dict[str, Any]]) -> Table:
-    told = {"leader": "the leader", "follower": "a follower", "client": "the client"}
+    texts = {"leader": "the leader", "follower": "a follower", "client": "the client"}
     return _by_count(
-        "Functions that a lock cycle calls (of Python + of C) with so many workers",
-        list(told.items()),
+        "Function calls per lock cycle (Python + C), by number of workers",
+        list(texts.items()),
         {
             (row["process"], row["workers"]): f"{row['python']:,.0f} + {row['c']:,.0f}"
             for row in rows
@@ -111,7 +107,7 @@ def _calls_table(rows: list[dict[str, Any]]) -> Table:
 
 def _redis_port_table(rows: list[dict[str, Any]]) -> Table:
     return _by_count(
-        "Lock cycles a second of redis-py's `Lock` (acquire p50 in ms) with so many clients",
+        "Lock cycles a second of redis-py's `Lock` (acquire p50 in ms), by number of clients",
         [("holdfast", "three nodes of Holdfast, Redis port"), ("redis", "one fsyncing Redis")],
         {
             (
@@ -124,7 +120,7 @@ def _redis_port_table(rows: list[dict[str, Any]]) -> Table:
 
 
 def grid_of_headline(result: dict[str, Any]) -> list[list[str]]:
-    """What the README shows: a few figures, beside the two services that readers know."""
+    """Return the README's table, which compares a few figures with etcd and Redis."""
     measured = result["measurements"]
     rows = {(row["contender"], row["workers"]): row for row in measured["cycles"]["rows"]}
     failovers = measured.get("failover", {}).get("rows", [])
@@ -134,13 +130,13 @@ def grid_of_headline(result: dict[str, Any]) -> list[list[str]]:
     for workers in sorted({workers for _, workers in rows} & {64, 256}):
         # One redis-py process saturates long before Redis does, so its rate says little about the server.
         cells = [None if name == "redis" else rows.get((name, workers)) for name in peers]
-        told = ["" if each is None else f"{each['per_second']:,.0f}" for each in cells]
-        grid.append([f"lock cycles a second, {workers} workers", *told])
+        texts = ["" if each is None else f"{each['per_second']:,.0f}" for each in cells]
+        grid.append([f"lock cycles a second, {workers} workers", *texts])
     alone = [rows.get((name, 1)) for name in peers]
-    told = ["" if each is None else f"{each['acquire_p50_ms']:.2f} ms" for each in alone]
-    grid.append(["acquire, p50, one worker", *told])
-    told = [f"{killed[name]:,.0f} ms" if name in killed else "" for name in peers]
-    grid.append(["time without grants after the leader is killed, p50", *told])
+    texts = ["" if each is None else f"{each['acquire_p50_ms']:.2f} ms" for each in alone]
+    grid.append(["acquire, p50, one worker", *texts])
+    texts = [f"{killed[name]:,.0f} ms" if name in killed else "" for name in peers]
+    grid.append(["time without grants after the leader is killed, p50", *texts])
     return [line for line in grid if any(line[1:])]
 
 

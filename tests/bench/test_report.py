@@ -54,9 +54,9 @@ CYCLES = {
 def test_a_figure_that_was_not_reached_says_so(report: Any) -> None:
     """Ten times etcd is enough; 1.6 times what ZooKeeper's better client shows is not."""
     found = {each.what: each for each in report.figures(run_of(cycles=CYCLES))}
-    assert found["lock cycles to etcd, 64 workers"].reached is True
-    assert found["lock cycles to etcd, 64 workers"].measured == "10.00 x"
-    assert found["lock cycles to ZooKeeper's best client, 64 workers"].reached is False
+    assert found["lock cycles relative to etcd, 64 workers"].reached is True
+    assert found["lock cycles relative to etcd, 64 workers"].measured == "10.00 x"
+    assert found["lock cycles relative to ZooKeeper's best client, 64 workers"].reached is False
     assert "NOT REACHED" in report.text(run_of(cycles=CYCLES))
 
 
@@ -80,9 +80,9 @@ def overload_of(**changed: Any) -> dict[str, Any]:
     ("changed", "what"),
     [
         ({"steady_lost": "a session was lost"}, "renewing sessions lost under overload"),
-        ({"refused_p99_ms": 700.0}, "a refusal under overload, p99"),
-        ({"mib_max": 900.0}, "memory of a node under overload, beyond the peak's"),
-        ({"goodput_of_peak": 0.7}, "goodput under overload to the peak"),
+        ({"refused_p99_ms": 700.0}, "latency of a rejection under overload, p99"),
+        ({"mib_max": 900.0}, "extra memory of a node under overload"),
+        ({"goodput_of_peak": 0.7}, "goodput under overload relative to the peak"),
     ],
 )
 def test_overload_is_judged_by_what_is_done_who_is_lost_how_fast_it_refuses_and_its_memory(
@@ -111,7 +111,7 @@ def test_a_failover_is_judged_by_its_median_and_its_longest(
     (ours,) = (
         each
         for each in report.figures(run_of(failover=failover_of(**changed)))
-        if each.what.startswith("nobody gets a lock")
+        if each.what.startswith("time without grants")
     )
     assert ours.reached is reached
 
@@ -126,13 +126,13 @@ def test_a_window_that_others_disturbed_is_named(report: Any) -> None:
     spoilt = {**CYCLES, "rows": [*CYCLES["rows"][:1], {**CYCLES["rows"][1], "cpu_other_max": 0.4}]}
     assert report.disturbances(run_of(cycles=CYCLES)) == []
     assert report.disturbances(run_of(cycles=spoilt)) == [
-        "disturbed: cycles: others used up to 0.40 cores meanwhile, in 1 of 2 rows"
+        "Other programs used up to 0.40 cores during `cycles`, in 1 of 2 rows."
     ]
 
 
 def test_what_was_done_at_the_second_try_is_named(report: Any) -> None:
     told = report.disturbances(run_of(cycles={**CYCLES, "retried": ["etcd: a lease was lost"]}))
-    assert told == ["done at the second try: cycles: etcd: a lease was lost"]
+    assert told == ["`cycles` needed a second attempt (etcd: a lease was lost)."]
 
 
 def test_a_cell_that_was_not_measured_leaves_its_place_empty(report: Any) -> None:
@@ -164,7 +164,10 @@ def test_what_the_lock_table_costs_is_told_beside_the_log_alone(report: Any) -> 
     rows = [{"who": who, "in_flight": 64, "rate": rate, "p50_ms": 1.0, "sync_ms": 0.3}
             for who, rate in (("engine", 40_000.0), ("node", 10_000.0))]  # fmt: skip
     found = {each.what: each for each in report.figures(run_of(engine={"rows": rows}))}
-    assert found["the log with the lock table to the log alone, 64 in flight"].measured == "0.25"
+    assert (
+        found["log throughput with the lock table relative to without, 64 in flight"].measured
+        == "0.25"
+    )
 
 
 def test_both_pages_get_their_figures_and_keep_the_rest(
@@ -197,6 +200,10 @@ def test_both_pages_get_their_figures_and_keep_the_rest(
         assert told.endswith(report.END + after)
         assert "times the lock cycles of one Redis" not in told
         assert "9.0 times the lock cycles of etcd" in told
+    figures = report.markdown(result)
+    assert "| lock cycles relative to etcd, 256 workers | 9.00 x |\n" in figures
+    assert "Not measured in this run: gateway" in figures
+    assert "no port" not in figures
     assert "15% more CPU time" in report.PAGE.read_text()
     assert "| lock cycles a second, 256 workers | 9,000 | 1,000 |  |" in report.README.read_text()
 

@@ -28,10 +28,11 @@ PAGES = {
     str(path.relative_to(ROOT)): text
     for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md")
     for path in sorted(ROOT.glob(pattern))
-    if "```py" in (text := path.read_text(encoding="utf-8"))
+    if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
 }
 WITH_HANDLERS = {"README.md"} | {
-    f"docs/{name}.md" for name in ("frameworks", "ledger", "once", "testing_workers", "tutorial")
+    f"docs/guide/{name}.md"
+    for name in ("frameworks", "ledger", "once", "testing_workers", "tutorial")
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
 

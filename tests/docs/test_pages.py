@@ -57,8 +57,12 @@ def test_links_lead_to_headings(page: Path) -> None:
 
 
 def test_the_readme_names_every_page() -> None:
-    """So that each can be found from the first one."""
-    linked = {(ROOT / link).resolve() for link in LINK.findall(README.read_text())}
+    """Directly, or through the manual's table of contents."""
+    linked = {
+        (page.parent / link).resolve()
+        for page in (README, ROOT / "docs" / "index.md")
+        for link in LINK.findall(page.read_text())
+    }
     pages = {*ROOT.glob("docs/**/*.md"), *ROOT.glob("*.md")} - {README}
     assert sorted(page.name for page in pages - linked) == []
 

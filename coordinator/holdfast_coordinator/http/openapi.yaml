@@ -1332,7 +1332,7 @@ components:
               properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: "null"}, attempt: {type: "null"}}
             - required: [attempt]
               properties:
-                attempt: {type: object}
+                attempt: {$ref: "#/components/schemas/Attempt"}
                 mode: {enum: [exclusive, null]}
                 limit: {type: "null"}
                 on_unclean: {enum: [grant, null]}
