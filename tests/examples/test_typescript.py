@@ -73,7 +73,7 @@ async def next_fence(process: asyncio.subprocess.Process) -> int:
 async def test_holder_and_waiter_survive_a_leader_kill(program: Path, tmp_path: Path) -> None:
     """Both use the leader, and both outlast their TTL. The holder stops when its hold is forced."""
     async with LocalCluster(tmp_path) as cluster, holdfast.connect(cluster.endpoints) as hf:
-        leader = (await hf.cluster()).leader
+        leader = (await hf.status()).leader
         assert leader is not None
         names = sorted(cluster.names, key=lambda name: name != leader)
         endpoints = ",".join(map(cluster.url, names))
