@@ -24,7 +24,7 @@ OPTIMIZED ?= /usr/bin/python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test quick lowest check format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
+.PHONY: help install setup demo test quick lowest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -55,6 +55,11 @@ check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling 
 	  echo "-- $$tool"; $(BIN)/$$tool || failed="$$failed [$$tool]"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "make check: failed:$$failed" >&2; exit 1; fi
+
+docs: $(VENV)/.ready-to-develop ## build the manual into build/site; broken links and references fail
+	$(BIN)/python tools/manual.py
+	PATH="$(abspath $(BIN)):$$PATH" zensical build --strict --clean
+	@echo "To read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
 format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
@@ -97,7 +102,7 @@ day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore,
 	$(BIN)/python tools/day.py $(ARGS)
 
 clean: ## remove what the tools leave behind (.venv and data stay)
-	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants dist
+	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants .cache build dist
 	find . -name __pycache__ -type d -not -path './$(VENV)/*' -prune -exec rm -rf {} +
 
 $(BIN)/python:
