@@ -1,4 +1,4 @@
-"""One coordinator node: it joins the lock table and the Raft engine. Begin with `node.py`."""
+"""The coordinator node, which connects the lock table to the Raft engine; start reading at `node.py`."""
 
 from holdfast_coordinator.node.node import Node
 

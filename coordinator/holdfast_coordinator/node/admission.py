@@ -1,18 +1,19 @@
-"""How much a node accepts at once, and when rejected callers should retry.
+"""Admission control: limits the operations in flight and schedules the retries of rejected callers.
 
-Rule: an accepted operation is done soon. If the oldest operation has been under way for longer than `QUEUE_MS_MAX` although the
-log moves, the node is overloaded. From then on it accepts only as much as it completes in that time, and raises this limit again
-while the queue is short. If rejected callers all retried at once, the node would do nothing but reject. So rejected requests get
-a staggered retry-after: one after the other, as many a second as will find room. After a short crowd those are many. While the
-overload lasts they are few, because callers that return as soon as they were served fill the places.
+The node is overloaded when its oldest operation has been in flight for over `QUEUE_MS_MAX` although the log advances.
+It then admits only what it can complete in that time, and raises the limit again while the queue is short.
 
-Releases and renewals are accepted beyond that, up to a limit of their own. A rejected release would prolong the waits of others,
-and a rejected renewal would lose a healthy session.
+Rejected callers get staggered retry-after times, since simultaneous retries would leave the node doing nothing but
+rejecting. The retry rate is high after a short burst. It is low under sustained overload, when callers that were just
+served already fill the capacity.
 
-A crowd of one tenant does not affect the others: a tenant below its share is accepted although the node is full, and each tenant
-has its own series of retry-after times. The caller of `admits` names the tenant: the identity, if there are any.
+Releases and renewals have an extra allowance: a rejected release prolongs other callers' waits, and a rejected renewal
+loses a healthy session.
 
-This module knows neither the clock nor the network; the node reports its load four times a second.
+Tenants (authenticated identities) are isolated. A tenant below its share is admitted even when the node is full, and
+each tenant has its own retry schedule.
+
+The node supplies the time and a load sample four times a second.
 """
 
 from __future__ import annotations
@@ -31,56 +32,71 @@ from holdfast.table.operations import (
 )
 
 IN_FLIGHT_MAX: Final = 4_096
-"""Operations admitted here and not yet applied, at the most. Beyond it the answer is `overloaded`, before a number is given out."""
+"""The upper bound of the adaptive limit on operations admitted but not yet applied.
+
+Excess operations are refused as `overloaded` before they get a sequence number.
+"""
 
 IN_FLIGHT_AT_ONCE: Final = 1_024
-"""What an idle node accepts at once: a slow machine does so much in a second. The limit rises step by step while operations are
-done in time and callers use it."""
+"""The in-flight limit of an idle node: about one second of work for a slow machine.
+
+The limit rises while callers use it and operations complete in time.
+"""
 
 IN_FLIGHT_MIN: Final = 256
-"""Never fewer: this fills an entry, and a single slow sync must not reject all callers."""
+"""The lower bound of the in-flight limit, so that one slow sync cannot cause all callers to be rejected."""
 
 EASING_IN_FLIGHT_MAX: Final = 4_096
-"""Releases and renewals may be as many again."""
+"""The extra in-flight allowance for releases and renewals."""
 
 WAITING_MAX: Final = 50_000
-"""Acquires of this node's callers that wait in a queue of the lock table."""
+"""The maximum number of acquires from this node's callers that may be queued for locks."""
 
 QUEUE_MS_MAX: Final = 500
-"""From admission to apply. Well below a client's time-out for one attempt (3 s), or it would repeat requests that are done."""
+"""The latency from admission to apply above which the node counts as overloaded.
+
+It is well below a client's timeout per attempt (3 s), so that clients do not retry completed requests.
+"""
 
 GROWTH: Final = 1.25
-"""By which the limit rises at each look at a short queue: from the initial limit to the highest in under two seconds."""
+"""The factor by which the in-flight limit grows per load sample, reaching the maximum in under two seconds."""
 
 LOOKS_PER_RATE: Final = 4
-"""The rate is that of the last second, because operations are applied in batches."""
+"""The number of load samples over which throughput is averaged: one second, to smooth out batches."""
 
 RETRIES_PER_SECOND_MIN: Final = 100
-"""Also while little is done: so many rejections cost next to nothing."""
+"""The lowest rate at which retries are scheduled; rejecting this many costs almost nothing."""
 
 RETRIES_OF_RATE: Final = 0.25
-"""After a short crowd: every acquire is followed by a release, and callers that return as soon as they were served take half of
-the places."""
+"""The retry rate after a short burst, as a fraction of throughput.
+
+Every acquire is followed by a release, and callers that were just served take half of the capacity.
+"""
 
 RETRIES_OF_RATE_MIN: Final = 0.03
-"""While callers are rejected at each look. The share is halved from look to look until then. Nobody is served faster if more
-return, and each of them costs something: with a share of 0.25, half as many were rejected as served."""
+"""The retry rate under sustained overload, as a fraction of throughput.
+
+The fraction is halved at each sample with rejections, down to this value. More retries only add cost: at 0.25, one
+request was rejected for every two served.
+"""
 
 CALM_LOOKS: Final = 4
-"""So many in a row without a rejection, and the crowd is over."""
+"""The number of consecutive load samples without a rejection after which an overload counts as over."""
 
 RETRY_AFTER_MS_MIN: Final = 100
-"""The time of a few batches. By then the queue has drained, or the next rejection delays the caller again."""
+"""The shortest retry-after delay: the duration of a few batches, in which the queue can drain."""
 
 RETRY_AFTER_MS_MAX: Final = 7_500
-"""Half of the time for which a client retries (15 s), so that it has several attempts. Those who stay away for a shorter time are
-not served sooner, because there is as much room as before, but they have to be refused more often."""
+"""The longest retry-after delay: half of a client's 15 s retry period, to allow several attempts.
+
+A shorter delay adds rejections without serving any caller sooner.
+"""
 
 EASING: Final = (RenewSession, CloseSession, Release, Complete, Cancel, Withdraw)
 
 
 class Admission:
-    """See the module."""
+    """The adaptive limiter that decides which operations a node accepts under load."""
 
     def __init__(self) -> None:
         self.in_flight_max = IN_FLIGHT_AT_ONCE
@@ -89,16 +105,16 @@ class Admission:
         self._retries_of_rate = RETRIES_OF_RATE
         self._calm_looks = CALM_LOOKS
         self._retries: dict[str, int] = {}
-        """The last retry time of each tenant, as far as it is in the future."""
+        """The latest future retry time assigned to each tenant, in nanoseconds."""
         self._recent: Counter[str] = Counter()
-        """Accepted operations of each tenant; halved at each look."""
+        """The number of recently admitted operations per tenant, halved at each load sample."""
         self._applied: deque[tuple[int, int]] = deque(maxlen=LOOKS_PER_RATE + 1)
-        """(when, how many had been applied until then), the oldest first."""
+        """Recent throughput samples as `(time_ns, total operations applied)`, oldest first."""
 
     def admits(
         self, operation: Operation, *, in_flight: int, waiting: int, tenant: str = ""
     ) -> bool:
-        """Whether to accept one more of this tenant."""
+        """Decide whether to admit an operation, and count it against its tenant if so."""
         self._in_flight_seen = max(self._in_flight_seen, in_flight)
         is_in = self.has_room(in_flight, waiting, tenant) or (
             isinstance(operation, EASING) and in_flight < IN_FLIGHT_MAX + EASING_IN_FLIGHT_MAX
@@ -108,8 +124,8 @@ class Admission:
         return is_in
 
     def has_room(self, in_flight: int, waiting: int, tenant: str | None = None) -> bool:
-        """Whether an acquire would be accepted, from this tenant or (None) from any."""
-        # Includes those under way, or callers that arrive together would exceed the limit.
+        """Return whether an acquire from `tenant` would be admitted; with None, ignore tenant shares."""
+        # In-flight operations count as waiters. Otherwise simultaneous arrivals would exceed the limit.
         if in_flight < self.in_flight_max and waiting + in_flight < WAITING_MAX:
             return True
         if tenant is None or in_flight >= IN_FLIGHT_MAX + EASING_IN_FLIGHT_MAX:
@@ -117,7 +133,7 @@ class Admission:
         return self._has_less_than_its_share(tenant)
 
     def admits_all(self, count: int, *, in_flight: int, waiting: int, tenant: str = "") -> bool:
-        """Whether to accept so many of this tenant, whatever they are. False: ask for each of them."""
+        """Admit `count` operations at once if all fit, or return False so that each is checked separately."""
         in_flight += count - 1
         if in_flight >= self.in_flight_max or waiting + in_flight >= WAITING_MAX:
             return False
@@ -126,26 +142,32 @@ class Admission:
         return True
 
     def _has_less_than_its_share(self, tenant: str) -> bool:
-        """Time 0: one tenant sends two thousand acquires, and fills the node. Time 1: another one asks for a free key."""
+        """Return whether a tenant had less than half of an equal share of recent admissions.
+
+        This lets a tenant acquire a free key while another floods the node.
+        """
         recent = self._recent
         tenants = len(recent) + (tenant not in recent)
         return recent[tenant] * 2 * tenants < recent.total()
 
     def retry_after_ms(self, now_ns: int, tenant: str = "", wait_ms: int = 0) -> int:
-        """After how many milliseconds a rejected caller should retry: at the latest when its wait for the lock would have
-        ended."""
+        """Assign a rejected caller a retry delay in milliseconds, capped at `wait_ms` if that is nonzero."""
         self._calm_looks = 0
         earliest_ns = now_ns + RETRY_AFTER_MS_MIN * 1_000_000
         retry_ns = max(earliest_ns, self._retries.get(tenant, 0) + self._between_ns)
         if retry_ns > now_ns + RETRY_AFTER_MS_MAX * 1_000_000:
-            # Not all at the same moment: the series begins again, among those who were rejected before.
+            # Wrap around among the earlier retry times, so that retries do not pile up at the maximum delay.
             retry_ns = now_ns + RETRY_AFTER_MS_MAX // 2 * 1_000_000
         self._retries[tenant] = retry_ns
         after_ms = (retry_ns - now_ns) // 1_000_000
         return min(after_ms, wait_ms) if wait_ms else after_ms
 
     def look(self, now_ns: int, *, applied: int, oldest_ns: int | None) -> None:
-        """`applied`: operations applied here so far; `oldest_ns`: when the oldest open one was admitted."""
+        """Adjust the in-flight limit and the retry rate from a load sample.
+
+        `applied` is the total number of applied operations, and `oldest_ns` the admission time of the oldest unapplied
+        one.
+        """
         self._retries = {tenant: at_ns for tenant, at_ns in self._retries.items() if at_ns > now_ns}
         self._recent = Counter(
             {name: count // 2 for name, count in self._recent.items() if count > 1}
@@ -168,14 +190,13 @@ class Admission:
             self.in_flight_max = max(IN_FLIGHT_MIN, min(in_time, IN_FLIGHT_MAX))
         elif not is_late:
             self._ease()
-        # If the queue is late and nothing is applied, there is an election, for which callers wait. That says nothing about the
-        # load.
+        # A late queue without any progress indicates an election, not overload.
         retries = max(RETRIES_PER_SECOND_MIN, per_second * self._retries_of_rate)
         self._between_ns = int(1e9 / retries)
         self._in_flight_seen = 0
 
     def _ease(self) -> None:
-        """Raise the limit if it is used, and lower it otherwise, so that the next crowd is not accepted all at once."""
+        """Raise the in-flight limit if it is being used, or else lower it so that the next burst is throttled."""
         now = self.in_flight_max
         if now < IN_FLIGHT_AT_ONCE or 2 * self._in_flight_seen > now:
             self.in_flight_max = min(IN_FLIGHT_MAX, int(now * GROWTH))

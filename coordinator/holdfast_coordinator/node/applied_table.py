@@ -1,10 +1,10 @@
-"""The lock table of one node: log entries are applied in steps, and it is read only between two entries.
+"""Incremental application of log entries to a node's lock table, without blocking the event loop.
 
-Rule: no entry and no series of entries blocks the loop for long. Ending a session with a hundred thousand holds takes a second; a
-node that receives no heartbeat for that long starts an election. So the work is done in pieces of some milliseconds, and the loop
-runs in between. Readers await `whole`; the next entry begins after all that waited have read.
+Ending a session with 100,000 holds takes a second, and a node that receives no heartbeat for that long starts an
+election. Entries are therefore applied in slices of a few milliseconds.
 
-Not known here: who waits for an outcome, and what an entry means.
+The table may be read only between entries. Readers await `readable_table`, and the next entry starts after all waiting
+readers have run.
 """
 
 from __future__ import annotations
@@ -24,21 +24,24 @@ if TYPE_CHECKING:
     from holdfast.table.steps import Steps
 
 STEPS_PER_TURN: Final = 512
-"""Of one entry, in one turn of the loop: some five milliseconds. An ordinary entry has 130 at the most."""
+"""The number of apply steps per event loop iteration: about 5 ms. A typical entry needs at most 130."""
 
 TURN_NS_MAX: Final = 10_000_000
-"""For a series of entries, as after a start: a tenth of a heartbeat."""
+"""The longest time spent applying consecutive entries before yielding: a tenth of a heartbeat interval."""
 
 PAUSE_NS_MIN: Final = 50_000
-"""An entry that begins so long after the one before has ended belongs to another turn: within one there is nothing in between."""
+"""The shortest gap between two applied entries that shows that the event loop ran in between."""
 
 
 class HalfApplied(RuntimeError):
-    """The table was read in the middle of an entry: a defect of a caller that did not await `whole`."""
+    """The lock table was read in the middle of a log entry, because the caller did not await `readable_table`."""
 
 
 class AppliedTable:
-    """`apply` makes the steps of one entry (index, payload); it enters the table through `entering`."""
+    """A node's replica of the lock table, which applies entries in steps and blocks reads meanwhile.
+
+    The `apply(index, payload)` callback returns an entry's steps, and changes the table through `mutate_in_steps`.
+    """
 
     def __init__(
         self,
@@ -52,30 +55,31 @@ class AppliedTable:
         self._clock_ns = clock_ns
         self._steps_per_turn = steps_per_turn
         self._steps: Steps | None = None
-        """The remaining steps of the present entry."""
+        """The remaining steps of the log entry being applied."""
         self._is_whole = True
-        # Values that do not change within an entry, so they can be read at any time.
+        # Copied after each entry, so these can be read at any time.
         self.cluster_time_ms = machine.cluster_time_ms
         self.level = machine.level
         self.has_deadlines = machine.has_deadlines
         self._waiting: set[asyncio.Future[None]] = set()
         self._turn_began_ns = self._entry_began_ns = self._ended_ns = 0
         self.seconds = 0.0
-        """How long the last entry took, with the turns in between."""
+        """The time taken to apply the last entry, including pauses for the event loop."""
 
     @property
     def is_whole(self) -> bool:
+        """Whether the lock table may be read now, because no entry is partly applied."""
         return self._is_whole
 
     @property
     def machine(self) -> Machine:
-        """Raises `HalfApplied`."""
+        """The lock table; access raises `HalfApplied` while an entry is partly applied."""
         if not self._is_whole:
-            raise HalfApplied("an entry is half applied: await `whole` first")
+            raise HalfApplied("the lock table cannot be read while a log entry is half applied; await `readable_table()` first")
         return self._machine
 
     async def whole(self) -> Machine:
-        """The table as it is after some entry. To be read before the next `await`."""
+        """Wait until no entry is partly applied and return the lock table; read it before the next `await`."""
         while not self._is_whole:
             woken = asyncio.get_running_loop().create_future()
             self._waiting.add(woken)
@@ -88,7 +92,7 @@ class AppliedTable:
     # -- entries ---------------------------------------------------------------------------------------
 
     def go_on(self, index: int, payload: bytes) -> bool:
-        """Begin an entry, or continue it. False: there is more to do, in a later turn of the loop."""
+        """Apply the next slice of a log entry, returning False if the call must be repeated later."""
         steps = self._steps
         if steps is None:
             now_ns = self._clock_ns()
@@ -110,13 +114,13 @@ class AppliedTable:
         return True
 
     def entering(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
-        """The steps of an entry in the table itself. After the last one the table may be read."""
+        """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
         self._is_whole, self.has_deadlines = False, True
         yield from self._machine.applying(entry, outcomes)
         self._be_whole()
 
     def replace(self, machine: Machine) -> None:
-        """Replace the table by a later state, which includes the entry that was half applied."""
+        """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""
         self._machine, self._steps = machine, None
         self._be_whole()
 

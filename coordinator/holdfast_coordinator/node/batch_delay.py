@@ -1,10 +1,9 @@
-"""When a leader waits a moment before it appends an entry, because more operations are about to come.
+"""The leader's adaptive delay before appending an entry, which lets more operations join the batch.
 
-Rule: an entry costs all nodes together as much as twenty operations, whatever is in it. Callers that were answered by one entry ask
-again within a moment of each other, each through its own node. So the first operation waits for the others: at the most as long as
-it has been since the last entry. Where entries answer fewer than ANSWERED_MIN callers, nobody ever waits.
-
-Not known here: what is asked, and the log.
+The fixed cost of an entry across all nodes equals that of twenty operations. Callers served by one entry send their
+next requests at nearly the same time, through different nodes. The first operation therefore waits for the others, at
+most as long as the time since the last entry. There is no delay if entries serve fewer than `EXPECTED_CALLERS_MIN`
+callers.
 """
 
 from __future__ import annotations
@@ -20,31 +19,34 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Origin
 
 ANSWERED_MIN: Final = 8
-"""So many callers are expected back. With fewer there is little to gain."""
+"""The minimum number of expected follow-up requests for which delaying a batch pays off."""
 
 ENOUGH: Final = 32
-"""So many operations are worth an entry."""
+"""The number of operations at which a batch is appended without further delay."""
 
 BACK_WITHIN_NS: Final = 10_000_000
-"""Whoever was answered and has not asked again for so long does something else."""
+"""The time after a response within which a caller's next request is expected."""
 
 _NO_ANSWERS: Final = (Renewed, Queued)
-"""Behind them nobody waits for anything, or still."""
+"""The outcomes that trigger no follow-up request: background renewals and acquires that are still queued."""
 
 
 class Returning:
-    """Callers that were answered and are about to ask again: `count` of them."""
+    """An estimate of how many callers just got a response and are about to send another request."""
 
     __slots__ = ("_late", "count")
 
     def __init__(self) -> None:
         self.count = 0
         self._late = 0
-        """Of these, who was waited for before."""
+        """The number of expected callers that have already missed one batch delay."""
 
     def came(self, number: int, *, has_waited: bool) -> None:
-        """So many asked. `has_waited`: for the others, until the time was over. Whoever does not come a second time does something
-        else, and so do all where few have come."""
+        """Subtract `number` arrived requests from the expected callers.
+
+        `has_waited` means that the delay expired. Callers that miss two delays are no longer expected, and none are if
+        fewer than half arrived.
+        """
         missing = max(0, self.count - number)
         if has_waited:
             missing = max(0, missing - self._late) if missing <= number else 0
@@ -53,7 +55,10 @@ class Returning:
 
 
 class Gathering:
-    """Of one leader. `look_again`: it is asked for the next entry."""
+    """The leader's policy for delaying a log entry until more operations arrive.
+
+    The `wake` callback runs when a delay expires.
+    """
 
     def __init__(self, look_again: Callable[[], None]) -> None:
         self._look_again = look_again
@@ -62,14 +67,17 @@ class Gathering:
         self._has_waited = False
 
     def answered(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
-        """An entry was applied."""
+        """Count the callers served by an applied entry, whose next requests are now expected."""
         if len(outcomes) >= ANSWERED_MIN:
             for _, outcome in outcomes:
                 if type(outcome) not in _NO_ANSWERS:
                     self._returning.count += 1
 
     def waits(self, count: int, since_ns: int) -> bool:
-        """Whether the `count` operations that are here wait for others. `since_ns`: how long ago the last entry was appended."""
+        """Return whether a batch of `count` operations should wait for more, starting the delay if so.
+
+        `since_ns` is the time since the last entry was appended.
+        """
         expected = self._returning.count
         if expected < ANSWERED_MIN or count >= min(expected, ENOUGH):
             return False
@@ -81,7 +89,7 @@ class Gathering:
         return not self._has_waited
 
     def appended(self, count: int) -> None:
-        """An entry has so many operations."""
+        """End the current delay, after an entry with `count` operations was appended."""
         self._returning.came(count, has_waited=self._has_waited)
         self._has_waited = False
         if self._timer is not None:
@@ -89,7 +97,7 @@ class Gathering:
             self._timer = None
 
     def begin(self) -> None:
-        """A new term."""
+        """Reset the batch delay for a new term."""
         self._returning.count = 0
         self.appended(0)
 

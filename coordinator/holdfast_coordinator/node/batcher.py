@@ -1,9 +1,8 @@
-"""The leader's part of the node: offered operations become log entries, stamped with the time that has passed.
+"""The leader's batching of encoded operations into log entries, each stamped with the elapsed time.
 
-Rule: an entry is stamped in the step that appends it, so a stamp never waits and is never forwarded. A batcher belongs to one
-term. A new term begins empty, because every node offers again what it has not seen applied, and the machine skips repeats. Wall
-time is included for display. This module does not know the network, the disk, or what an operation means: operations are bytes
-here.
+An entry is stamped in the step that appends it, so a timestamp is never queued or forwarded. The queue is cleared for
+each term: every node resends its unapplied operations, and the lock table skips duplicates. Wall-clock time is included
+only for display.
 """
 
 from __future__ import annotations
@@ -17,38 +16,49 @@ from holdfast.table.levels import LOWEST
 from holdfast_coordinator.node.batch_delay import Gathering
 
 ELAPSED_MS_MAX: Final = 500
-"""The most that one entry may count. If the leader stalls for longer, the rest is dropped: that lengthens leases and shortens
-none."""
+"""The most that one log entry may advance cluster time.
+
+The rest of a longer leader stall is dropped, which can lengthen leases but never shortens one.
+"""
 
 TIME_PERIOD_MS: Final = 250
-"""While a deadline exists, entries are at most this far apart."""
+"""The longest interval between log entries while any deadline is pending."""
 
 OPERATIONS_PER_ENTRY_MAX: Final = 64
-"""Limits the time of one apply to a millisecond, so that callers continue with the outcomes of one entry while the next one is
-applied: with 256 callers at a time, entries of 64 gave 5,300 lock cycles/s where entries of 512 gave 4,100."""
+"""The maximum number of operations in one log entry, which keeps an apply to about a millisecond.
+
+Callers can then proceed while the next entry is applied. With 256 concurrent callers, entries of 64 gave 5,300 lock
+cycles/s and entries of 512 gave 4,100.
+"""
 
 ENTRY_BYTES_MAX: Final = 256 * 1024
-"""Of an entry, and of a message between nodes. Below the limit of the engine (512 KiB), and above the largest single operation
-(half as much: the highest number of keys that a configuration allows, each of the maximum length)."""
+"""The maximum size of a log entry or a message of forwarded operations.
+
+It is below the engine's limit (512 KiB) and twice the largest operation: the most keys allowed, each of maximum length.
+"""
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""Uncommitted entries before further operations wait for the next one: enough to hide a sync behind a round trip, few enough that
-batches grow with the load."""
+"""The number of uncommitted entries at which new operations must wait.
+
+Enough to overlap a sync with a round trip, and few enough that batches grow with the load.
+"""
 
 OFFERED_MAX: Final = 65_536
-"""Operations that wait here. The number of outstanding operations of each node is limited, so only a faulty peer reaches this
-limit."""
+"""The maximum number of operations queued at the leader.
+
+Each node limits its own outstanding operations, so only a faulty peer reaches this bound.
+"""
 
 
 ORIGIN_BYTES_MAX: Final = 96
-"""Overhead of an operation in an entry: the name of its node (63 bytes), two counters, the heads of lists."""
+"""The maximum overhead per operation in an entry: node name (63 bytes), two counters and list headers."""
 
 HEAD_BYTES_MAX: Final = 64
-"""Of an entry or a message without its operations."""
+"""The maximum size of an entry or message excluding its operations."""
 
 
 def count_within_limit(operations: Iterable[Encoded], count_max: int) -> int:
-    """How many of them fit into one message, from the first; at least one."""
+    """Return how many leading operations fit into one message; the first always does."""
     room = ENTRY_BYTES_MAX - HEAD_BYTES_MAX
     count = 0
     for encoded in operations:
@@ -60,12 +70,12 @@ def count_within_limit(operations: Iterable[Encoded], count_max: int) -> int:
 
 
 def no_wall_clock() -> int:
-    """The year 1970, for callers that need no wall time."""
+    """Return 0 as a placeholder wall-clock time."""
     return 0
 
 
 class Batcher:
-    """Collects offered operations of one term, in the order of each origin, and cuts them into stamped entries."""
+    """The leader's queue that turns operations into timestamped log entries, preserving each node's order."""
 
     def __init__(
         self,
@@ -74,29 +84,29 @@ class Batcher:
         look_again: Callable[[], None] = lambda: None,
         applied: Callable[[str, int], int] = lambda node, boot: 0,
     ) -> None:
-        """`applied`: the last operation of this boot of a node that is surely applied."""
+        """Create an empty batcher; `applied(node, boot)` returns the last sequence number known to be applied."""
         self.gathering: Final = Gathering(look_again)
         self._clock_ns = clock_ns
         self._wall_ms = wall_ms
         self._applied = applied
         self.term = 0
-        """In which operations are collected; see `begin`."""
+        """The Raft term for which operations are being queued."""
         self._offered: deque[Addressed] = deque()
         self._offered_by: dict[str, tuple[int, int, int]] = {}
-        """Of each node: its boot, and the first and the last operation of it that were accepted."""
+        """Each node's boot counter and the first and last sequence numbers accepted from it."""
         self._accounted_ns = 0
         self._stamped_ns = 0
         self._time_only_index = 0
         self.rests_until_ns = 0
-        """Until then there is surely no entry to append in this term: nothing is offered, and it is not yet time for one that
-        tells the time."""
+        """The time before which no entry is due, because the queue is empty and the last entry is recent."""
 
     @property
     def backlog(self) -> int:
+        """The number of operations waiting to be appended to the log."""
         return len(self._offered)
 
     def begin(self, term: int) -> None:
-        """This node leads in `term` from now on: time counts from this instant, and no operation has been offered yet."""
+        """Start leading in `term`, with an empty queue and elapsed time counted from now."""
         self.term = term
         self._offered.clear()
         self._offered_by.clear()
@@ -108,11 +118,13 @@ class Batcher:
     def offer(
         self, node: str, boot: int, first_sequence: int, operations: Sequence[Encoded]
     ) -> None:
-        """Take over the operations `first_sequence`, `first_sequence + 1`, ... of one boot of `node`. Operations that were
-        offered before in this term are skipped. Those after a gap are not accepted; their node offers them again.
+        """Queue a node's operations, numbered consecutively from `first_sequence`.
 
-        Time 0: this node does not lead for a moment, and loses operation 7 of a follower. Time 1: it leads again, and gets 8: the
-        follower has not heard of the new term. Time 2: it has, and offers both. Without 7 in front of it, 8 never acts.
+        Duplicates within this term are skipped. Operations after a gap are dropped, and their node resends them.
+
+        A resend may start below the first accepted number. Time 0: this node briefly loses leadership, and with it a
+        follower's operation 7. Time 1: it leads again and receives 8, before the follower knows the new term. Time 2:
+        the follower resends both. Both must be queued, because 8 takes effect only after 7.
         """
         last_boot, begun_with, last_sequence = self._offered_by.get(node, (0, 0, 0))
         if boot < last_boot:
@@ -120,7 +132,7 @@ class Batcher:
         if boot > last_boot or first_sequence < begun_with:
             begun_with, last_sequence = first_sequence, first_sequence - 1
         elif first_sequence > last_sequence + 1 and first_sequence <= self._applied(node, boot) + 1:
-            last_sequence = first_sequence - 1  # what came last was old, and no gap lies between
+            last_sequence = first_sequence - 1  # the missing operations are already applied
         for sequence, operation in enumerate(operations, first_sequence):
             if sequence <= last_sequence:
                 continue
@@ -141,15 +153,18 @@ class Batcher:
         level: int = LOWEST,
         raises: bool = False,
     ) -> bytes | None:
-        """The entry to append now at `last_index + 1`, or None if there is nothing to append, or enough entries are under way. It
-        is of format level `level`; `raises`: which the log has not reached yet, so that it is worth an entry of its own."""
+        """Return the entry to append at `last_index + 1`, or None if none is due or too many are uncommitted.
+
+        The entry has format level `level`. If `raises` is set, that level is new to the log, and an entry is due even
+        without operations.
+        """
         if term != self.term:
             self.begin(term)
         now_ns = self._clock_ns()
         if not self._offered:
             is_time = has_deadlines and now_ns - self._stamped_ns >= TIME_PERIOD_MS * 1_000_000
             due = is_time or raises
-            # Never two uncommitted entries that contain only time: without a majority they would pile up.
+            # Allow only one uncommitted time-only entry. Without a quorum they would pile up.
             if not due or self._time_only_index > commit_index:
                 return None
             self._time_only_index = last_index + 1
@@ -163,9 +178,9 @@ class Batcher:
             elapsed_ms, self._accounted_ns = ELAPSED_MS_MAX, now_ns
         else:
             self._accounted_ns += elapsed_ms * 1_000_000
-        wall_ms = self._wall_ms()  # for people who read the event log; nothing compares it
+        wall_ms = self._wall_ms()  # shown in the event log, never compared
 
-        # As many as `count_within_limit` says, in one go.
+        # The rule of `count_within_limit`, applied while dequeuing.
         offered = self._offered
         operations: list[Addressed] = []
         room = ENTRY_BYTES_MAX - HEAD_BYTES_MAX

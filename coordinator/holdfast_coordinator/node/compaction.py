@@ -1,7 +1,9 @@
-"""The process that takes a node's snapshots: the lock table behind `raft.compactor`.
+"""The entry point of the snapshot subprocess, which replays the log onto the lock table.
 
-Rule: it applies entries exactly as the node does, with the same limits, and sends no responses. The node starts it with
-`python -m holdfast_coordinator.node.compaction`; it reads its job from standard input, and is not for people.
+It applies entries exactly as the node does, with the same limits. The node runs `python -m
+holdfast_coordinator.node.compaction` and sends the job on standard input (raft/snapshot/compactor.py).
+
+Keep this module path and the job format stable: during an upgrade, a running older node starts the new program.
 """
 
 from __future__ import annotations
@@ -18,23 +20,28 @@ from holdfast_coordinator.raft.snapshot import compactor, snapshots
 
 
 def command() -> tuple[str, ...]:
-    """What starts it, from the interpreter that is running."""
+    """Return the command line that starts the snapshot subprocess with the current interpreter."""
     return (sys.executable, "-m", "holdfast_coordinator.node.compaction")
 
 
 def parameters(limits: Limits) -> dict[str, Any]:
-    """What it must know about the node: limits decide outcomes."""
+    """Serialize the lock table's limits for the snapshot subprocess, since they affect the replay."""
     return {"limits": dataclasses.asdict(limits)}
 
 
 def limits_of(given: dict[str, Any]) -> Limits:
-    """What `parameters` made of them."""
+    """Rebuild the lock table's limits from their serialized form in a snapshot job."""
     quotas = tuple(Quota(**quota) for quota in given["quotas"])
     return Limits(**{**given, "quotas": quotas})
 
 
 def inspect(path: Path) -> dict[str, object]:
-    """What `holdfast snapshot inspect` shows of a file, after a check of every byte. Raises ValueError, OSError."""
+    """Verify a snapshot file and return the fields that `holdfast snapshot inspect` shows.
+
+    Raises:
+        ValueError: The file is not a valid snapshot.
+        OSError: The file cannot be read.
+    """
     header, payload = snapshots.inspect(path)
     counts = Machine.restore(unwrap(payload)[1]).counts()
     return {
@@ -51,22 +58,26 @@ def inspect(path: Path) -> dict[str, object]:
 
 
 class Replayer:
-    """Fulfils `compactor.Replayer`. Raises ValueError for a snapshot that it cannot read."""
+    """The lock table's implementation of `compactor.Replayer`, which rebuilds state from log entries.
+
+    The constructor raises `ValueError` for an unreadable snapshot.
+    """
 
     def __init__(self, given: dict[str, Any], payload: bytes | None) -> None:
         limits = limits_of(given["limits"])
         self.machine = Machine(limits) if payload is None else Machine.restore(payload, limits)
 
     def apply(self, index: int, term: int, payload: bytes) -> None:
-        del term  # the entry carries its own
+        """Apply one log entry to the lock table, raising `ValueError` if it is unreadable."""
+        del term  # the payload includes the term
         entry = decode_entry(payload)
         if entry is EMPTY_ENTRY:
-            # The node is of a newer version than this process: its program was replaced while it ran. Passing over the entry
-            # would make a snapshot of another state.
-            raise ValueError(f"log entry {index} cannot be read by this version")
+            # The program was downgraded while the node ran. Skipping the entry would snapshot the wrong state.
+            raise ValueError(f"log entry {index} cannot be read by this version; install the version that the node is running")
         self.machine.apply(entry)
 
     def snapshot(self) -> bytes:
+        """Serialize the lock table."""
         return self.machine.snapshot()
 
 

@@ -1,11 +1,9 @@
-"""The way of an operation from this node to the leader's batcher, which may be on this node.
+"""Forwarding of operations from this node to the leader's batcher, which may be local.
 
-    submissions -> forward -> message between nodes -> receive -> batcher
+The path is: submissions -> `forward` -> peer message -> `receive` -> batcher.
 
-Rule: an operation with a number is sent to each new leader again, until this node has applied it; the leader passes over repeats.
-What is submitted in one turn of the event loop travels together, and renewals wait a moment for others.
-
-Not known here: what an operation means, and who waits for its outcome.
+A numbered operation is resent to each new leader until this node has applied it; the leader skips duplicates.
+Operations submitted in one event loop iteration travel together, and renewals are briefly delayed to batch them.
 """
 
 from __future__ import annotations
@@ -31,11 +29,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.ports import EnginePort
 
 FORWARD_AGAIN_MS: Final = 1_000
-"""An outstanding operation that made no progress for so long is sent to the leader again; the leader skips repeats."""
+"""The time without progress after which outstanding operations are resent to the leader."""
 
 RENEWALS_GATHERED_MS: Final = 50
-"""No caller waits for a renewal, and most of its cost is its log entry. So renewals wait this long for each other, or for the
-next operation with a waiting caller. It is a twentieth of the shortest lease, which counts from the send."""
+"""How long session renewals are held back so that they can share a log entry.
+
+No caller waits for a renewal, and the entry is most of its cost. Any other operation ends the delay. The value is a
+twentieth of the shortest lease, which counts from when the request was sent.
+"""
 
 OPERATIONS_PER_MESSAGE_MAX: Final = 512
 MESSAGE_VERSION: Final = 1
@@ -47,15 +48,18 @@ _encode_message: Final = msgspec.msgpack.Encoder().encode
 _decode_message: Final = msgspec.msgpack.Decoder(
     tuple[_Version, _Counter, _Counter, list[Encoded]]
 ).decode
-"""What one node forwards to another: version, boot, the sequence of the first operation, and the operations."""
+"""The decoder of a forwarding message: version, boot counter, first sequence number and operations."""
 
 
 class UnreadableMessage(ValueError):
-    """A message of a peer that does not contain forwarded operations."""
+    """A peer's message could not be decoded as forwarded operations."""
 
 
 class Forwarding:
-    """Of the node `name`. `leader`: the node that leads, as far as this one knows."""
+    """The component that sends a node's operations to the leader and, on the leader, receives them.
+
+    `leader` is the current leader's name, if known.
+    """
 
     def __init__(
         self,
@@ -74,12 +78,15 @@ class Forwarding:
         self._is_scheduled = False
         self._scheduled_later: asyncio.TimerHandle | None = None
         self._progress = (0, 0)
-        """Since when which operation has been the oldest outstanding one."""
+        """The oldest outstanding operation as `(since_ns, sequence)`, used to detect stalled forwarding."""
 
     # -- the sender ------------------------------------------------------------------------------------
 
     def schedule(self) -> None:
-        """Forward what is submitted in this turn of the loop. A leader includes it in its next entry."""
+        """Schedule forwarding of the operations submitted in this event loop iteration.
+
+        On the leader, they go into its next entry.
+        """
         if self.leader == self._name:
             self._engine.wake()
         elif not self._is_scheduled:
@@ -87,13 +94,13 @@ class Forwarding:
             asyncio.get_running_loop().call_soon(self.forward)
 
     def schedule_later(self) -> None:
-        """The same for renewals, a moment later, unless something else is forwarded before."""
+        """Schedule forwarding after a short delay, so that session renewals are batched."""
         if self._scheduled_later is None:
             loop = asyncio.get_running_loop()
             self._scheduled_later = loop.call_later(RENEWALS_GATHERED_MS / 1000, self.schedule)
 
     def forward(self) -> None:
-        """Number what has been admitted, and send the leader all that it has not been sent."""
+        """Assign sequence numbers to admitted operations and send all unsent operations to the leader."""
         self._is_scheduled = False
         if self._scheduled_later is not None:
             self._scheduled_later.cancel()
@@ -106,7 +113,7 @@ class Forwarding:
             known = submissions.last_sequence
             operations = submissions.number_admitted()
             if leader == self._name and submissions.forwarded == known:
-                # Ordinarily a leader has nothing else to forward, and it need not be cut into messages.
+                # The leader usually has no older operations to forward, and need not split these into messages.
                 encoded = list(map(encode_operation, operations))
                 self._batcher.offer(leader, self._engine.boot, known + 1, encoded)
                 submissions.forwarded = submissions.last_sequence
@@ -122,29 +129,31 @@ class Forwarding:
             elif (count := self._send(leader, first, encoded)) > 0:
                 submissions.forwarded = first + count - 1
             else:
-                return  # the next connection, or `retry_stalled`, sends it again
+                return  # resent on reconnection, or by `retry_stalled`
 
     def _send(self, leader: str, first: int, operations: list[Encoded]) -> int:
-        """How many of `operations` were sent, from the first."""
+        """Send the leader as many operations as fit into one message, and return how many were sent."""
         count = count_within_limit(operations, OPERATIONS_PER_MESSAGE_MAX)
         message = (MESSAGE_VERSION, self._engine.boot, first, operations[:count])
         return count if self._engine.send(leader, _encode_message(message)) else 0
 
     def propose(self, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
-        """An operation of this node's own: it waits for a leader as long as it takes, and is not refused for overload. Their number
-        is bounded all the same: each follows from a submission, at most two from one."""
+        """Submit an internal operation, which bypasses admission control and waits indefinitely for a leader.
+
+        Internal operations are still bounded, because each submission causes at most two.
+        """
         submission = Awaited(operation, self._clock_ns())
         self._submissions.number(submission)
         self.schedule()
         return submission.future
 
     def forward_again(self) -> None:
-        """What was sent may be lost: there is a new leader, term or connection."""
+        """Resend all outstanding operations, after a change of leader, term or connection."""
         self._submissions.forward_again()
         self.schedule()
 
     def retry_stalled(self, now_ns: int) -> None:
-        """If the same operation has been the oldest outstanding one for a while, what was sent may be lost."""
+        """Resend the outstanding operations if the oldest has made no progress for too long."""
         oldest = next(iter(self._submissions.outstanding), 0)
         since_ns, oldest_before = self._progress
         if oldest != oldest_before or oldest == 0:
@@ -156,24 +165,23 @@ class Forwarding:
             self.schedule()
 
     def stop(self) -> None:
+        """Cancel the timer for delayed renewals."""
         if self._scheduled_later is not None:
             self._scheduled_later.cancel()
 
     # -- the leader ------------------------------------------------------------------------------------
 
     def lead(self, term: int) -> None:
-        """This node leads in `term`."""
+        """Reset the batcher if this node has just become the leader in `term`."""
         if self._batcher.term != term:
             self._batcher.begin(term)
 
     def receive(self, peer: str, payload: bytes) -> None:
-        """Operations that `peer` forwards to this node, which leads. Raises `UnreadableMessage`."""
+        """Queue the operations that `peer` forwarded to this leader, or raise `UnreadableMessage`."""
         try:
             _, boot, first_sequence, operations = _decode_message(payload)
         except (ValueError, RecursionError) as error:
-            raise UnreadableMessage("not forwarded operations") from error
-        engine, batcher = self._engine, self._batcher
-        if batcher.term != engine.term:
-            batcher.begin(engine.term)
-        batcher.offer(peer, boot, first_sequence, [readable(each) for each in operations])
-        engine.wake()
+            raise UnreadableMessage(f"the operations forwarded by {peer} cannot be decoded") from error
+        self.lead(self._engine.term)
+        self._batcher.offer(peer, boot, first_sequence, [readable(each) for each in operations])
+        self._engine.wake()

@@ -1,9 +1,9 @@
-"""Keeps Python's garbage collector from blocking a node for long.
+"""Garbage collector tuning that keeps collection pauses short.
 
-The rule: objects that have survived a full collection are set aside (`gc.freeze`), and are not visited again until the
-COLLECTIONS_PER_SWEEP-th collection after it. By default each full collection visits every object of the lock table and blocks the
-loop meanwhile: 110 to 300 ms at 100,000 locks, again and again under load. The table has no cycles; a removed record is freed at
-once, frozen or not. The later sweeps are for the few long-lived objects elsewhere (connections) that may end in a cycle.
+By default every full collection visits the whole lock table, blocking the event loop for 110 to 300 ms at 100,000
+locks. Here, survivors of a full collection are frozen (`gc.freeze`) and revisited only every `COLLECTIONS_PER_SWEEP`
+collections. The table has no cycles, so its records are freed immediately even when frozen. The periodic sweep is for
+other long-lived objects, such as connections, that may end in a cycle.
 """
 
 from __future__ import annotations
@@ -12,17 +12,23 @@ import gc
 from typing import Any, Final
 
 COLLECTIONS_PER_SWEEP: Final = 1_000
-"""Under a load that collects every second, one long pause in a quarter of an hour instead of one every few seconds."""
+"""The number of full garbage collections between scans of frozen objects.
+
+At one collection per second, this gives one long pause every quarter of an hour.
+"""
 
 
 THRESHOLDS: Final = 5_000, 5, 3
-"""Of `gc.set_threshold`. A request over HTTP has some sixty objects, and a few hundred are in progress. By default (700, 10, 10)
-the collector visits them again and again, which is a seventh of a node's CPU time at 400 callers; with some thousands it is a
-hundredth. A full collection comes as often as by default."""
+"""The garbage collector's generation thresholds, for `gc.set_threshold`.
+
+An HTTP request has about sixty objects, and hundreds are in progress. With the defaults (700, 10, 10), revisiting them
+takes a seventh of a node's CPU time at 400 callers; with these values, a hundredth. Full collections are as frequent as
+by default.
+"""
 
 
 class Collector:
-    """`install` once in a process; `remove` is for tests."""
+    """A garbage collector hook that freezes long-lived objects to shorten pauses."""
 
     def __init__(self, collections_per_sweep: int = COLLECTIONS_PER_SWEEP) -> None:
         self._per_sweep = collections_per_sweep
@@ -30,10 +36,12 @@ class Collector:
         self._thresholds = gc.get_threshold()
 
     def install(self) -> None:
+        """Apply the garbage collector tuning; call once per process."""
         gc.set_threshold(*THRESHOLDS)
         gc.callbacks.append(self._on_collection)
 
     def remove(self) -> None:
+        """Restore the previous garbage collector settings, for use in tests."""
         gc.callbacks.remove(self._on_collection)
         gc.set_threshold(*self._thresholds)
         gc.unfreeze()

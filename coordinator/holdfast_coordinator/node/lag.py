@@ -1,8 +1,7 @@
-"""For how long this node has been behind the committed log.
+"""Measurement of how long this node has been behind the leader's commit index.
 
-Rule: the leader reports how far the log is committed. A node that has just started may have applied all entries that it knows of,
-and still lack those that were committed while it was down. So it counts as behind until it has applied an index that a leader
-reported.
+A restarted node may have applied every entry that it knows and still lack those committed while it was down. It
+therefore counts as behind until it has applied a commit index reported by a leader.
 """
 
 from __future__ import annotations
@@ -13,27 +12,30 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.ports import EnginePort
 
 LAG_MS_MAX: Final = 1_000
-"""A node that has been behind for longer than this is not ready."""
+"""The replication lag above which a node is not ready."""
 
 
 class Lag:
-    """Looked at four times a second. `has_leader`: whether this node knows a leader."""
+    """The tracker of a node's replication lag, sampled four times a second."""
 
     def __init__(self, engine: EnginePort) -> None:
         self._engine = engine
         self._caught_up_ns: int | None = None
         self._goal: tuple[int, int] | None = None
-        """The time of the last look, and the leader's commit index then, as far as this node knew it."""
+        """The time of the previous sample, and the leader's commit index known at that time."""
 
     def ms(self, now_ns: int, *, has_leader: bool) -> int | None:
-        """0: not behind. None: behind since the start."""
+        """Return the replication lag in milliseconds, or None if the node has not caught up since it started."""
         if has_leader and self._is_caught_up():
             return 0
         return None if self._caught_up_ns is None else (now_ns - self._caught_up_ns) // 1_000_000
 
     def look(self, now_ns: int, *, has_leader: bool) -> None:
-        """Under load something is always committed and not yet applied. A node that has applied by now what was committed at the
-        last look was behind by no more than the time since then."""
+        """Sample the commit and applied indexes to update the replication lag.
+
+        Under load some committed entries are always unapplied. A node that has applied the previous sample's commit
+        index lags by at most the time since that sample.
+        """
         engine, committed = self._engine, self._engine.leader_commit_index
         if has_leader and self._is_caught_up():
             self._caught_up_ns = now_ns

@@ -1,6 +1,6 @@
-"""The nodes of the cluster, as this one sees them: their addresses, their progress, and their versions.
+"""This node's view of the cluster members: their addresses, replication progress and versions.
 
-Rule: the log determines which nodes belong to the cluster (`raft.membership`); nothing here decides it.
+The Raft log determines membership (`raft.membership`); this module only reflects it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,11 @@ log = structlog.get_logger("holdfast.node")
 
 
 class Members:
-    """`addresses`: each node's (http, raft), until the engine knows the members; `book`: where they may change."""
+    """A node's cached view of the cluster membership.
+
+    `addresses` gives each node's `(http, raft)` addresses until the engine knows the members. `book` supplies changed
+    addresses on reload.
+    """
 
     def __init__(
         self,
@@ -39,20 +43,20 @@ class Members:
         self._nodes = [(node, http, raft, True) for node, (http, raft) in addresses.items()]
         self._seen: tuple[Member, ...] = ()
         self.revision = 0
-        """Rises with each change of them."""
+        """A counter that increases with every membership change."""
         self.ever = set(addresses)
-        """The names of all that belonged since this node was started: a caller may still wait at one that was removed."""
+        """The names of all members since startup, including removed ones, where callers may still be waiting."""
         self.has_own = True
-        """Whether this node belongs."""
+        """Whether this node is a member of the cluster."""
         self._levels = levels
 
     @property
     def epoch(self) -> int:
-        """Of the configuration that this node uses."""
+        """The version number (epoch) of the address configuration that this node uses."""
         return 0 if self.book is None else self.book.epoch
 
     def look(self, engine: EnginePort) -> None:
-        """Take over who belongs now. Cheap if nothing has changed."""
+        """Update the member list from the Raft engine; cheap if nothing has changed."""
         members = engine.members
         if members is self._seen or not members:
             return
@@ -67,10 +71,10 @@ class Members:
         self._levels.meet(names)
 
     def reload(self, engine: EnginePort) -> int:
-        """See `Node.reload`."""
+        """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
         book = self.book
         if book is None:
-            raise AdminRefused("conflict", "this node has no configuration to read")
+            raise AdminRefused("conflict", "cannot reload: this node has no configuration file")
         for moved in book.reread(engine.connected_peers):
             self._nodes = [
                 (moved.name, moved.http, moved.raft, each[3]) if each[0] == moved.name else each
@@ -81,7 +85,7 @@ class Members:
         return book.epoch
 
     def status(self, engine: EnginePort, leader: str | None) -> Iterator[NodeStatus]:
-        """Of each node."""
+        """Yield each member's addresses, role and replication progress."""
         self.look(engine)
         for name, http, raft, votes in self._nodes:
             state: NodeState = "unreachable"
@@ -93,7 +97,7 @@ class Members:
             yield NodeStatus(name, http, raft, state, match_index, votes)
 
     def peers(self, connected: Collection[str]) -> Iterator[PeerReport]:
-        """The other nodes and their versions."""
+        """Yield each peer's connection state and software version."""
         for name, *_ in self._nodes:
             if name != self._name:
                 said = self._levels.said_by(name)

@@ -1,15 +1,13 @@
-"""One coordinator node: the lock table and the Raft engine, and between them the way of an operation from its caller and back.
+"""The coordinator node, which carries each operation through the Raft log to the lock table and back.
 
-    caller -> submit -> submissions -> forwarding -> leader's batcher -> log -> every node's table -> the caller's node answers
+The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> every node's table -> response.
 
-Rule: the response to a caller comes from this node's own apply, never from a message. The table is changed by `apply` alone. All of
-it runs in one thread, on one event loop.
+A caller's response always comes from this node's own apply, never from a peer's message. Only `apply` changes the
+table, and everything runs on one event loop.
 
-The parts: `admission` (how much at once), `submissions` (who waits for what), `forwarding` (to the leader), `batcher` (into log
-entries), `gathering` (when an entry waits for more), `applied_table` (from the log), `orphans` (what disconnected callers leave),
-`lag`, `members`, `peer_levels`.
-
-Not known here: HTTP, pysyncobj, the disk.
+The parts are `admission` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher` and
+`batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
+`members` and `peer_levels`. None depends on HTTP, pysyncobj or the disk.
 """
 
 from __future__ import annotations
@@ -55,28 +53,44 @@ from holdfast_coordinator.raft.ports import UNFINISHED, EnginePort, PayloadReade
 log = structlog.get_logger("holdfast.node")
 
 HOUSEKEEPING_LATE_SECONDS_MAX: Final = 5.0
-"""After a pause the event loop runs an overdue timer in its next turn. If the timer stays overdue, an error has ended it."""
+"""How overdue the housekeeping timer may be before it counts as dead.
+
+After a pause the event loop runs an overdue timer immediately, so one that stays overdue was ended by an error.
+"""
 
 END_OF_TIME_NS: Final = 2**62
 
 ANSWERS_AT_ONCE: Final = 128
-"""Outcomes of one entry that are delivered without a pause: more than an ordinary entry has."""
+"""The number of an entry's outcomes delivered without yielding; more than a typical entry has."""
 
 
 class Node:
-    """See the module. `engine_factory` is called with the node as the engine's `Host`; `clock_ns` is CLOCK_BOOTTIME in nanoseconds;
-    `wall_ms` is the wall clock in Unix milliseconds, written into the event log for people and for nothing else;
-    `members` maps each node's name to its (http, raft) addresses; `addresses` is where they may change; `levels` are the format
-    levels that it works at; `steps_per_turn`: see `applied_table`."""
+    """A cluster member that replicates callers' operations through Raft and applies them to its lock table.
 
-    # Read after each entry, so without a call of Python.
+    It implements `NodePort` for the request handlers and `Host` for the Raft engine.
+
+    Args:
+        name: This node's name.
+        engine_factory: Creates the Raft engine, given this node as its host.
+        clock_ns: Returns CLOCK_BOOTTIME in nanoseconds.
+        wall_ms: Returns Unix milliseconds, used only for display in the event log.
+        limits: The lock table's limits.
+        cluster: The cluster's name.
+        members: Each node's `(http, raft)` addresses, by name.
+        session_ref_key: The key with which session ids are hashed for display.
+        addresses: The source of changed addresses for `reload`.
+        levels: The log format levels that this node supports.
+        steps_per_turn: The number of apply steps per event loop iteration.
+    """
+
+    # These are read after every entry; `attrgetter` avoids a Python call.
     leader: str | None = cast("Any", property(attrgetter("_forwarding.leader")))
     members_revision: int = cast("Any", property(attrgetter("_members.revision")))
     machine: Machine = cast("Any", property(attrgetter("_table.machine")))
     whole: Callable[[], Coroutine[Any, Any, Machine]] = cast(
         "Any", property(attrgetter("_table.whole"))
     )
-    """See `NodePort`."""
+    """A coroutine function that returns the lock table once no entry is partly applied."""
 
     def __init__(
         self,
@@ -96,7 +110,7 @@ class Node:
         self.name = name
         self._table = AppliedTable(Machine(limits), self._applying, clock_ns, steps_per_turn)
         self._awaited_at: set[str] = set()
-        """Of the last entry: the other nodes at which callers wait for its outcomes."""
+        """The other nodes whose callers are waiting for outcomes of the last applied entry."""
         self._clock_ns = clock_ns
         self._limits = limits
         self._cluster = cluster
@@ -110,26 +124,26 @@ class Node:
         self._leader_changes = 0
         self._told_of_applies: dict[object, Callable[[], None]] = {}
         self.apply_observer: Callable[[float], None] | None = None
-        """Called with the seconds that each apply of an entry took."""
+        """A callback that receives the time in seconds taken to apply each entry."""
         self.outcomes_observer: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
-        """Called with all outcomes of each entry, also those without a waiting caller."""
+        """A callback that receives all outcomes of each entry, including those without a waiting caller."""
         self.vitals: Callable[[], Vitals] = Vitals
-        """What the process knows of itself, for `report`."""
+        """A callback that supplies process health data for `report`."""
         self.engine = engine = engine_factory(self)
         self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied)
         self._lag = Lag(engine)
         self._forwarding = Forwarding(name, engine, self._submissions, self._batcher, clock_ns)
         self._orphans = Orphans(name, engine, self._table, self._forwarding)
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Raises EngineFailure with a sentence for the operator if the engine cannot start."""
+        """Start the Raft engine and the housekeeping timer, raising `EngineFailure` if the engine cannot start."""
         await self.engine.start()
         self._on_timer()
 
     async def stop(self) -> None:
-        """Callers that still wait get an unknown outcome."""
+        """Stop the node and give every waiting caller an unknown outcome."""
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         self._forwarding.stop()
@@ -140,13 +154,16 @@ class Node:
             *submissions.outstanding.values(),
             *submissions.waiting.values(),
         ):
-            submission.answer_once(Unknown("this node is stopping"))
+            submission.answer_once(Unknown("this node is stopping; retry on another node with the same request id"))
 
     # -- callers ---------------------------------------------------------------------------------------
 
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
-        """The final outcome of `operation`. `Refused` is definite; `Unknown` says that it may or may not take effect. If the caller
-        disconnects, cancel the call: its waiter is withdrawn, and a grant that it cannot ask for again is released."""
+        """Replicate an operation and return its final outcome.
+
+        `Refused` is definite; after `Unknown` the operation may still take effect. Cancel the call if the caller
+        disconnects: its waiter is withdrawn, and a grant without a request id is released.
+        """
         refused = self._refused_at_once(operation, tenant)
         if refused is not None:
             return refused
@@ -164,19 +181,19 @@ class Node:
 
     @property
     def is_full(self) -> bool:
-        """See `NodePort`."""
+        """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
         books = self._submissions
         return not self._admission.has_room(books.in_flight, len(books.waiting))
 
     def turn_away(self, tenant: str = "") -> int | None:
-        """See `NodePort`."""
+        """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None."""
         books, admission = self._submissions, self._admission
         if admission.has_room(books.in_flight, len(books.waiting), tenant):
             return None
         return admission.retry_after_ms(self._clock_ns(), tenant)
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
-        """See `NodePort`."""
+        """Submit a batch of one tenant's operations, delivering each outcome through its submission."""
         now_ns, books = self._clock_ns(), self._submissions
         admitted: Iterable[Submission] = submissions
         is_plain = self._table.level == HIGHEST and self._members.has_own
@@ -199,7 +216,7 @@ class Node:
     def _admitted_singly(
         self, submissions: Sequence[Submission], tenant: str
     ) -> Iterator[Submission]:
-        """Those that are accepted; the others get a response. Each counts for the next one."""
+        """Yield the submissions that pass admission control one by one, and refuse the others."""
         for submission in submissions:
             refused = self._refused_at_once(submission.operation, tenant)
             if refused is None:
@@ -208,61 +225,67 @@ class Node:
                 submission.answer(refused)
 
     def abandon(self, submission: Submission) -> None:
-        """See `NodePort`."""
+        """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""
         self._orphans.give_back(self._submissions.abandon(submission))
 
     async def barrier(self) -> Refused | Unknown | None:
-        """None: everything acknowledged before this call is applied here, and `machine` may be read."""
+        """Wait until all previously acknowledged writes are applied here; return None, or the failure."""
         outcome = await self.submit(Barrier())
         if isinstance(outcome, Passed):
             return None
         if isinstance(outcome, Refused | Unknown):
             return outcome
-        raise AssertionError(f"a barrier was answered with {type(outcome).__name__}")
+        raise AssertionError(f"a read barrier had the unexpected outcome {type(outcome).__name__}")
 
     @property
     def is_whole(self) -> bool:
-        """Whether `machine` may be read now: no entry is half applied."""
+        """Whether the lock table may be read now, because no entry is partly applied."""
         return self._table.is_whole
 
     async def step_down(self) -> str:
-        """Have the leader transfer its leadership; the new leader's name. Raises `AdminRefused`. Callers are delayed."""
+        """Transfer leadership and return the new leader's name, or raise `AdminRefused`.
+
+        Requests are delayed during the transfer.
+        """
         return await self.engine.step_down()
 
     async def replace_node(self, name: str) -> None:
-        """Admit the data directory with which `name` comes back. Raises `AdminRefused`."""
+        """Allow member `name` to rejoin with a new data directory, or raise `AdminRefused`."""
         await self.engine.replace_node(name)
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
-        """See `NodePort`."""
+        """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
         self._check_level_of_changes()
         await self.engine.add_member(Member(name, raft, http))
 
     async def remove_member(self, name: str) -> None:
-        """See `NodePort`."""
+        """Remove a node from the cluster, or raise `AdminRefused`."""
         self._check_level_of_changes()
         await self.engine.remove_member(name)
 
     def _check_level_of_changes(self) -> None:
         if self._table.level < MEMBERS_CHANGE:
-            detail = "the members can change when every node of the cluster runs this version: holdfast doctor"
+            detail = "membership cannot change until every node of the cluster runs this version; see `holdfast doctor`"
             raise AdminRefused("conflict", detail)
 
     async def reload(self) -> int:
-        """Read the addresses of the other nodes from the configuration again. Raises `AdminRefused`."""
+        """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
         return self._members.reload(self.engine)
 
     async def open_backup(self) -> tuple[bytes, PayloadReader]:
-        """Call it after `barrier`: then everything acknowledged before is in it. Raises `AdminRefused`."""
+        """Return a snapshot's header and payload reader for a backup, or raise `AdminRefused`.
+
+        Call `barrier` first, so that the backup includes every acknowledged write.
+        """
         return await self.engine.open_backup()
 
     def session_ref(self, session: str) -> str:
-        """What others may see of a session id: a keyed hash, the same on every node of this cluster."""
+        """Return a keyed hash of a session id that is safe to show and identical on every node."""
         key = self._session_ref_key
         return hashlib.blake2b(session.encode(), key=key, digest_size=8).hexdigest()
 
     def on_applied(self, told: Callable[[], None]) -> Callable[[], None]:
-        """See `NodePort`."""
+        """Register a callback to run after each applied entry or snapshot, and return an unsubscribe function."""
         subscription = object()
         self._told_of_applies[subscription] = told
 
@@ -273,23 +296,24 @@ class Node:
 
     @property
     def keeps_house(self) -> bool:
-        """False: the timer of `keep_house` is overdue by so much that it has died; callers that wait would get no response."""
+        """Whether the housekeeping timer still runs; without it, waiting callers would never time out."""
         timer = self._housekeeping
         late = asyncio.get_running_loop().time() - (timer.when() if timer is not None else 0.0)
         return late <= HOUSEKEEPING_LATE_SECONDS_MAX
 
     @property
     def lag_ms(self) -> int | None:
-        """For how long this node has been behind what its leader says is committed, or has not known. None: since it started."""
+        """The time this node has been behind the leader's commit index, or None if it has never caught up."""
         return self._lag.ms(self._clock_ns(), has_leader=self.leader is not None)
 
     @property
     def is_ready(self) -> bool:
-        """A leader is known, and this node is not behind, or only for a moment."""
+        """Whether this node knows a leader and lags by at most `LAG_MS_MAX`."""
         lag_ms = self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
     def status(self) -> ClusterStatus:
+        """Return this node's current view of the cluster."""
         engine, leader = self.engine, self.leader
         return ClusterStatus(
             node=self.name,
@@ -308,7 +332,7 @@ class Node:
         )
 
     def report(self) -> NodeReport:
-        """See `NodePort`."""
+        """Return this node's diagnostic report: versions, peers and process health."""
         own, engine = self._levels.own, self.engine
         return NodeReport(
             version=__version__,
@@ -324,9 +348,10 @@ class Node:
     # -- the engine's host -----------------------------------------------------------------------------
 
     def next_batch(self, term: int) -> bytes | None:
+        """Return the next log entry for this leader to append, or None if none is due."""
         books, batcher = self._submissions, self._batcher
         reached, highest = self._table.level, self._levels.own.highest
-        if (  # asked after each entry, and in each round
+        if (  # return early when idle: this runs after every entry and in every engine round
             not books.admitted
             and books.forwarded >= books.last_sequence
             and batcher.term == term
@@ -335,8 +360,7 @@ class Node:
         ):
             return None
         engine = self.engine
-        if batcher.term != term:
-            self._forwarding.lead(term)
+        self._forwarding.lead(term)
         self._forwarding.forward()
         level = reached
         if reached < highest:
@@ -352,6 +376,7 @@ class Node:
         )
 
     def apply(self, index: int, term: int, payload: bytes) -> set[str] | Unfinished:
+        """Apply a committed entry and return the peers that await its outcomes, or `UNFINISHED` if work remains."""
         table = self._table
         if not table.go_on(index, payload):
             return UNFINISHED
@@ -360,10 +385,10 @@ class Node:
         return self._awaited_at
 
     def _applying(self, index: int, payload: bytes) -> Steps:
-        """One entry: into the table, then its outcomes to those who wait for them here."""
+        """Apply one entry to the lock table in steps, then deliver its outcomes to this node's callers."""
         entry, own = decode_entry(payload), self._levels.own
         if entry is EMPTY_ENTRY or not own.lowest <= entry.level <= own.highest:
-            # Checksums and peers were right, so a newer version wrote it. Passing over it would let this replica differ.
+            # The entry passed its checksums, so a newer version wrote it. Skipping it would make this replica diverge.
             why_not = why_not_readable(payload, own) or (
                 "cannot be read by this version; start the newer version of holdfast that wrote it"
             )
@@ -390,7 +415,7 @@ class Node:
                     orphan = books.settle(origin.sequence, outcome)
                     if orphan is not None:
                         self._orphans.give_back(orphan)
-                else:  # as `settle` does: nearly every caller waits for its first outcome
+                else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
                     del books.outstanding[origin.sequence]
                     submission.answer(outcome)
                 if number >= ANSWERS_AT_ONCE:
@@ -399,8 +424,11 @@ class Node:
             told()
 
     def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        """Take over the state after entry `index`. Callers whose operation it contains get an unknown outcome, because this
-        node never applied it: with an idempotency key they may ask again, and get it."""
+        """Replace the lock table, in steps, with the snapshot taken at entry `index`.
+
+        Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
+        retry with the same request id returns the real outcome.
+        """
         machine = yield from Machine.restoring(payload, self._limits)
         if (why_not := self._levels.own.why_not(machine.level)) is not None:
             raise EngineFailure(f"the snapshot of entry {index} {why_not}")
@@ -411,7 +439,8 @@ class Node:
             lambda sequence: machine.is_waiting(Origin(self.name, boot, sequence)),
         )
         for submission in skipped:
-            submission.answer_once(Unknown("this node was behind, and took over a later state"))
+            submission.answer_once(Unknown("this node was behind and caught up from a snapshot, so the outcome is unknown; retry with the same "
+"request id"))
             self._orphans.release_unseen(submission)
         for orphan in orphans:
             self._orphans.give_back(orphan)
@@ -420,8 +449,10 @@ class Node:
             told()
 
     def on_message(self, peer: str, payload: bytes) -> None:
-        """Operations that `peer` forwards, because it regards this node as the leader; or its report of its version. If this node
-        does not lead, it drops the operations, and `peer` sends them to the next leader."""
+        """Handle a peer's version report or forwarded operations.
+
+        A node that is not the leader drops the operations, and the peer resends them to the next leader.
+        """
         try:
             if is_words(payload):
                 self._hear(peer, payload)
@@ -442,19 +473,21 @@ class Node:
             self.engine.wake()
 
     def on_peer_connected(self, peer: str) -> None:
+        """Send a version report to a newly connected peer, and resend outstanding operations if it is the leader."""
         self._levels.connected(peer)
         self.engine.send(peer, self._levels.words(self._table.level))
         if peer == self.leader:
             self._forwarding.forward_again()
 
     def on_leader(self, leader: str | None, term: int) -> None:
+        """Handle a change of leader or term by resending the outstanding operations."""
         if leader != self.leader:
             self._leader_changes += leader is not None
             self._log_leader(leader, term)
         forwarding = self._forwarding
         forwarding.leader = leader
         if leader is not None and self._submissions.last_sequence == 0:
-            # The first operation of a new boot withdraws what waited, without an idempotency key, at the process before this one.
+            # The first operation of a new boot withdraws the previous process's waiters that have no request id.
             forwarding.propose(Barrier())
         if leader == self.name:
             forwarding.lead(term)
@@ -462,10 +495,10 @@ class Node:
         if leader is None:
             self._answer_overdue()
 
-    # -- inside ----------------------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------------
 
     def _refused_at_once(self, operation: Operation, tenant: str) -> Refused | None:
-        """Why nothing is proposed; None: it is accepted."""
+        """Admit an operation and return None, or return the refusal that keeps it out of the log."""
         if not self._members.has_own:
             return removed(self.name)
         if needed(operation) > self._table.level:
@@ -478,18 +511,20 @@ class Node:
         return overloaded(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
 
     def _refuse_below_level(self, operation: Operation) -> Refused:
-        """Refuse an operation that needs a higher format level. The refusal is retryable if the level may be about to rise."""
+        """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""
         level = needed(operation)
-        detail = f"not before every node of the cluster runs this version (format level {level}); see `holdfast doctor`"
+        detail = ("this operation is unavailable until every node of the cluster runs this version (format level "
+f"{level}); see `holdfast doctor`")
         common = self._levels.common(self.engine.connected_peers)
-        # A new cluster rises when its last node connects. Only an acquire waits for that: a release must free its lock now.
+        # A new cluster raises its level when its last node connects. Only an acquire waits for that; a release must
+        # free its lock now.
         awaits_peer = common == 0 and isinstance(operation, Acquire)
         may_rise = not self.is_ready or common >= level or awaits_peer
         is_retryable = may_rise and self._levels.own.highest >= level
         return Refused("no_leader" if is_retryable else "conflict", detail)
 
     def _last_applied(self, node: str, boot: int) -> int:
-        """Of this boot of `node`: its last operation; 0 in the middle of an entry, and it will be asked again."""
+        """Return the last applied sequence number of one boot of `node`, or 0 while an entry is partly applied."""
         table = self._table
         return table.machine.last_sequence(node, boot) if table.is_whole else 0
 
@@ -498,16 +533,18 @@ class Node:
         if leader is not None:
             log.info("leader_elected", leader=leader, term=term, before=before)
             return
-        reason = "it does not respond, or another node has started an election"
+        reason = "the leader does not respond, or another node has started an election"
         if before == self.name:
-            reason = "this node has stepped down: its leadership was transferred, or it is cut off from a majority"
+            reason = "this node has stepped down: its leadership was transferred, or it cannot reach a quorum"
         elif before not in self.engine.connected_peers:
-            reason = "it is disconnected"
+            reason = "the leader is disconnected"
         log.warning("leader_lost", leader=before, term=term, reason=reason)
 
     def keep_house(self) -> None:
-        """Four times a second: how much comes in, callers that have waited long enough, a leader that made no progress, the passing
-        of time."""
+        """Run the periodic tasks: sample lag and load, time out requests, resend operations and advance time.
+
+        Called four times a second.
+        """
         now_ns = self._clock_ns()
         engine = self.engine
         self._lag.look(now_ns, has_leader=self.leader is not None)
@@ -522,7 +559,7 @@ class Node:
             self._orphans.follow()
 
     def _answer_overdue(self) -> None:
-        """Callers that have waited long enough, which all have if this node was removed: it applies nothing any more."""
+        """Time out overdue requests, or all requests if this node was removed and so applies no more entries."""
         self._members.look(self.engine)
         now_ns = self._clock_ns() if self._members.has_own else END_OF_TIME_NS
         for orphan in self._submissions.answer_overdue(now_ns):
@@ -535,6 +572,6 @@ class Node:
 
 
 def why_not_readable(payload: bytes, levels: Levels) -> str | None:
-    """Why a log entry cannot be applied by a version that knows these levels: a sentence. None: its level is known."""
+    """Return why a log entry's format level is not among the supported `levels`, or None."""
     level = level_of(payload)
     return None if level is None else levels.why_not(level)

@@ -1,13 +1,13 @@
-"""What disconnected callers leave in the cluster, and how this node takes it back.
+"""Cleanup of the grants and waiters (orphans) that disconnected callers leave behind.
 
-A caller that sent an idempotency key (a request id) may ask again for what it acquired. Nobody else can: such a grant is released,
-and a waiter is withdrawn at once.
+A caller with a request id can retry to retrieve its grant. Without one it cannot, so the grant is released and a waiter
+is withdrawn immediately:
 
-    time 0   a worker waits for a lock at n2, without an idempotency key
+    time 0   a worker waits for a lock at n2, without a request id
     time 1   n2 is killed
-    time 2   the lock is released; without a withdrawal it would go to a caller that nobody can answer, until its lease ends
+    time 2   the lock is released; unless withdrawn, the unreachable worker would hold it until its lease ends
 
-Rule: everything here is proposed to the log like any other operation. The leader alone withdraws for other nodes.
+Cleanup goes through the log like any other operation. Only the leader withdraws the waiters of other nodes.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.ports import EnginePort
 
 PEER_DISCONNECTED_MS: Final = 500
-"""After so long a leader regards a disconnected node as dead. That is longer than a reconnect takes. It is short because until
-then a grant can still go to a caller that nobody can answer."""
+"""The time after which the leader treats a disconnected node as dead.
+
+Longer than a reconnect, but short, because until then a lock can be granted to an unreachable caller.
+"""
 
 WITHDRAWALS_PER_ROUND_MAX: Final = 1_000
-"""A dead node may have had tens of thousands of waiting callers; callers of the other nodes are served meanwhile."""
+"""The maximum number of a dead node's waiters withdrawn at once, so that other callers are still served."""
 
 
 class Orphans:
-    """Of the node `name`."""
+    """The component that releases the grants and withdraws the waiters of disconnected callers."""
 
     def __init__(
         self, name: str, engine: EnginePort, table: AppliedTable, forwarding: Forwarding
@@ -50,7 +52,7 @@ class Orphans:
         self._withdrawals: list[asyncio.Future[Outcome | Unknown]] = []
 
     def give_back(self, orphan: Orphan | None) -> None:
-        """Undo the request of a caller that has disconnected. None: there is nothing to undo."""
+        """Release the grant or withdraw the waiter that a disconnected caller left, if any."""
         if orphan is None:
             return
         if orphan.grant is not None:
@@ -60,7 +62,7 @@ class Orphans:
             self._forwarding.propose(Withdraw(self._name, self._engine.boot, sequence))
 
     def release_unseen(self, submission: Submission) -> None:
-        """The outcome of `submission` was skipped. If it was a grant without an idempotency key, release it."""
+        """Release any lock granted to an acquire without a request id whose outcome was skipped by a snapshot."""
         operation = submission.operation
         if not isinstance(operation, Acquire) or operation.request_id is not None:
             return
@@ -75,15 +77,17 @@ class Orphans:
             self._forwarding.propose(Release(session, token))
 
     def withdraw_for_disconnected(self, members: Collection[str], now_ns: int) -> None:
-        """The leader's part: withdraw those who wait at a disconnected node without an idempotency key. If that node is alive, it
-        tells them that they were refused."""
+        """Withdraw, as the leader, the waiters without a request id that were submitted at disconnected nodes.
+
+        If such a node is still alive, its callers receive a refusal.
+        """
         away = set(members) - self._engine.connected_peers - {self._name}
         since_ns = self._disconnected_since_ns
         self._disconnected_since_ns = {name: since_ns.get(name, now_ns) for name in away}
         if not (dead := frozenset(self._dead(now_ns))):
             return
         if not all(future.done() for future in self._withdrawals) or not self._table.is_whole:
-            return  # the next look is soon enough
+            return  # retried in the next housekeeping round
         waiters = self._table.machine.attachments_without_request_id(
             dead, WITHDRAWALS_PER_ROUND_MAX
         )
@@ -95,5 +99,5 @@ class Orphans:
                 yield name
 
     def follow(self) -> None:
-        """This node does not lead: which nodes are disconnected is for the leader to say."""
+        """Forget the peers' disconnection times, which only the leader tracks."""
         self._disconnected_since_ns.clear()

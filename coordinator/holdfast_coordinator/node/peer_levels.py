@@ -1,19 +1,19 @@
-"""The versions that the nodes of a cluster report, and the highest format level that all of them know.
+"""Negotiation of the log format version (format level) between nodes during a rolling upgrade.
+
+An upgrade proceeds like this:
 
     time 0   every node runs the old version; the log is at level 1
     time 1   n1, n2 and n3 are restarted with the new one, one after the other; each reports that it knows levels up to 2
     time 2   the leader is connected with all of them, and has all reports: its next entry is of level 2
 
-Rules:
-* A node reports as soon as it is connected. The report counts for that connection alone, because the node may return as another
-  version.
-* The level is raised only when EVERY node of the configuration has reported, on its present connection with the leader, that it
-  knows the next one. A disconnected node keeps the level down, because it may return with any version.
-* A level never falls. A node that receives a higher one than it knows stops, with a sentence.
+* A node sends its version report on connecting. The report is valid only for that connection, because the node may
+  return as another version.
+* The level rises only when every member has reported support for it on its current connection to the leader. A
+  disconnected node holds the level back.
+* The level never falls. A node that sees a level above those it supports stops with an error.
 
-A version that is older than this message counts it as unknown, logs it once, and continues. So its silence means level 1.
-
-Not known here: connections, entries, what a level brings (`table/levels.py`).
+A version that predates this report logs it once as unknown and continues, so a missing report means level 1.
+`holdfast.table.levels` defines the levels.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
 MESSAGE_VERSION: Final = 2
-"""The version number of this module's messages; forwarded operations have 1 (`forwarding.py`)."""
+"""The message tag of a version report; forwarded operations use 1."""
 
 VERSION_CHARS_MAX: Final = 64
-"""Of a version as text: it is shown to people."""
+"""The maximum length of the version string that a peer reports."""
 
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """The report of a node. `level`: of the log, as far as it has applied it."""
+    """A peer's software version, its range of supported log format levels, and the level it has applied."""
 
     lowest: int
     highest: int
@@ -46,11 +46,11 @@ class Said:
 
 
 class Unreadable(ValueError):
-    """Not a message of this module."""
+    """A peer's message could not be decoded as a version report."""
 
 
 class PeerLevels:
-    """Of one node, about all of `members` (this one included)."""
+    """The tracker of which log format levels each cluster member supports."""
 
     def __init__(self, node: str, members: Iterable[str], own: Levels, version: str) -> None:
         self.own = own
@@ -60,11 +60,11 @@ class PeerLevels:
         self._said: dict[str, Said] = {}
 
     def meet(self, members: Iterable[str]) -> None:
-        """These belong to the cluster from now on."""
+        """Replace the set of members whose support is needed to raise the format level."""
         self._others = tuple(sorted(set(members) - {self._node}))
 
     def words(self, level: int) -> bytes:
-        """The report for a peer; `level`: of the log, as far as it is applied here."""
+        """Encode this node's version report, given the format level of its applied log."""
         own = self.own
         packed: bytes = msgpack.packb(
             [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]
@@ -72,19 +72,20 @@ class PeerLevels:
         return packed
 
     def connected(self, peer: str) -> None:
-        """A new connection, without a report so far."""
+        """Discard a peer's version report, because the peer has reconnected."""
         self._said.pop(peer, None)
 
     def heard(self, peer: str, payload: bytes) -> Said:
-        """Read the report of a peer. Raises `Unreadable`."""
+        """Decode, store and return a peer's version report, or raise `InvalidVersionReport`."""
         self._said[peer] = said = decode(payload)
         return said
 
     def said_by(self, peer: str) -> Said | None:
+        """Return the peer's latest version report, or None."""
         return self._said.get(peer)
 
     def common(self, connected: Collection[str]) -> int:
-        """The highest level that every node has reported. 0: a node is disconnected, or has not reported."""
+        """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
         highest = self.own.highest
         for peer in self._others:
             said = self._said.get(peer)
@@ -95,19 +96,19 @@ class PeerLevels:
 
 
 def is_words(payload: bytes) -> bool:
-    """Whether a message of a peer is for this module, at a glance."""
+    """Return whether a peer's message is tagged as a version report, without decoding it."""
     return payload[1:2] == bytes((MESSAGE_VERSION,))
 
 
 def decode(payload: bytes) -> Said:
-    """Raises `Unreadable`. Further fields come from a later version, and are ignored."""
+    """Decode a version report, ignoring fields added by later versions, or raise `InvalidVersionReport`."""
     try:
         kind, lowest, highest, level, version, *_ = msgpack.unpackb(payload)
     except (ValueError, TypeError, msgpack.UnpackException):
-        raise Unreadable("not an array of levels") from None
+        raise Unreadable("a peer's version report must be an array of at least five fields") from None
     for number in (lowest, highest, level):
         if type(number) is not int or not 1 <= number <= LEVEL_MAX:
-            raise Unreadable("not a level")
+            raise Unreadable(f"the format levels in a peer's version report must be integers from 1 to {LEVEL_MAX}")
     if kind != MESSAGE_VERSION or type(version) is not str or len(version) > VERSION_CHARS_MAX:
-        raise Unreadable("not the words of a node")
+        raise Unreadable("a peer's version report has an invalid message tag or version string")
     return Said(lowest, highest, level, version)

@@ -1,6 +1,6 @@
-"""Whether a node accepts callers and, if not, why: in words, for the log, the service manager and callers.
+"""Human-readable descriptions of a node's readiness, for logs, the service manager and callers.
 
-Rule: the node decides (`is_ready`); this module only words it. A change is logged once, when it happens.
+`Node.is_ready` makes the decision. Each change is logged once.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ log = structlog.get_logger("holdfast.readiness")
 
 
 def why_not_ready(node: NodePort) -> str | None:
-    """None: it is ready. Else a few words."""
+    """Return why the node is not ready, or None."""
     if node.is_ready:
         return None
     status = node.status()
@@ -28,23 +28,23 @@ def why_not_ready(node: NodePort) -> str | None:
     lag_ms = node.lag_ms
     if lag_ms is None:
         return f"catching up: {status.applied_index} entries applied, {status.commit_index} known to be committed"
-    return f"behind what is committed for {lag_ms} ms"
+    return f"behind the leader's commit index for {lag_ms} ms"
 
 
 def sentence(node: NodePort) -> str:
-    """The node in one line: `leader in term 7, serving`."""
+    """Describe the node's state in one line, such as `leader in term 7, serving`."""
     status = node.status()
-    role = "leader" if status.leader == status.node else f"follower of {status.leader or 'nobody'}"
+    role = "leader" if status.leader == status.node else f"follower of {status.leader or 'an unknown leader'}"
     why = why_not_ready(node)
     return f"{role} in term {status.term}, {'serving' if why is None else f'not ready: {why}'}"
 
 
 LOOK_SECONDS: Final = 0.25
-"""As often as the node does its housekeeping: more checks would find nothing new."""
+"""The interval between readiness checks, equal to the node's housekeeping interval."""
 
 
 class ReadinessLog:
-    """Checks from time to time, and logs each change."""
+    """A poller that logs each change in a node's readiness."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
@@ -52,15 +52,17 @@ class ReadinessLog:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Look now, and again and again."""
+        """Check the node's readiness now and then periodically."""
         self.look()
         self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self.start)
 
     def stop(self) -> None:
+        """Stop the periodic readiness checks."""
         if self._timer is not None:
             self._timer.cancel()
 
     def look(self) -> None:
+        """Log the node's readiness if it changed since the last check."""
         ready = self._node.is_ready
         if ready == self._was_ready:
             return

@@ -1,6 +1,6 @@
-"""The report of a node for its operators: plain values, and no rules.
+"""The data types of a node's diagnostic report.
 
-`holdfast status` shows it, `holdfast doctor` compares it between nodes. It contains no key, owner or secret.
+`holdfast status` shows the report and `holdfast doctor` compares it across nodes. It contains no key, owner or secret.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class SyncTimes:
-    """Of the last syncs of the journal (at most `vitals.SYNCS_KEPT`), in microseconds; all 0 if there was none yet."""
+    """Latency statistics of recent journal syncs, in microseconds; all 0 before the first sync."""
 
     count: int = 0
     median_us: int = 0
@@ -21,7 +21,11 @@ class SyncTimes:
 
 @dataclass(frozen=True, slots=True)
 class CertificateReport:
-    """`use`: the setting that names the file. `not_after_ms`: Unix milliseconds; None: the file cannot be read, see `error`."""
+    """The expiry date of one configured certificate.
+
+    `use` is the setting that names the file. `not_after_ms` is in Unix milliseconds, or None if the file is unreadable,
+    in which case `error` says why.
+    """
 
     use: str
     file: str
@@ -31,20 +35,22 @@ class CertificateReport:
 
 @dataclass(frozen=True, slots=True)
 class Vitals:
-    """Values that only the process knows. `settings`: those that should be the same on all nodes, as short text or as a digest.
-    `disk_free_bytes` None: unknown."""
+    """The health data of a node's process: disk latency, certificates, settings, free space and stalls.
+
+    `settings` holds those that should match on all nodes, as text or digests. `disk_free_bytes` is None if unknown.
+    """
 
     syncs: SyncTimes = SyncTimes()
     certificates: tuple[CertificateReport, ...] = ()
     settings: Mapping[str, str] = field(default_factory=dict)
     disk_free_bytes: int | None = None
     stalls: int = 0
-    """How often the event loop was blocked for longer than half of the shortest election time."""
+    """The number of times the event loop was blocked for over half of the minimum election timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerReport:
-    """Another node, as this one sees it. `version` None: it has not reported one, or is too old to do so."""
+    """A peer's connection state and version; `version` is None if the peer has not reported one."""
 
     name: str
     connected: bool
@@ -54,15 +60,18 @@ class PeerReport:
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """`clock_us`: CLOCK_BOOTTIME of this node's machine. Compare two of them with the time between, and with nothing else."""
+    """A node's diagnostic report: versions, clock, peers and process health.
+
+    `clock_us` is the machine's CLOCK_BOOTTIME, so only the difference between two readings is meaningful.
+    """
 
     version: str
     format_level: int
-    """Of the log, as far as it is applied here."""
+    """The format version of the log that this node has applied."""
     format_level_min: int
     format_level_max: int
     clock_us: int
     boot: int
-    """How often this node's data directory has been opened."""
+    """The number of times this node's data directory has been opened."""
     peers: tuple[PeerReport, ...] = ()
     vitals: Vitals = Vitals()

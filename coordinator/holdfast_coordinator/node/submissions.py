@@ -1,15 +1,15 @@
-"""The operations that entered the cluster at this node, until their callers have a response.
+"""Tracking of the operations submitted at this node until their callers get a response.
 
-Rule: an operation gets its sequence number, without gaps, when it is about to be forwarded. From then on it is forwarded again
-after each change of the leader, until this node has applied it. Only an operation without a number may be refused as `no_leader`;
-a caller that stops waiting for a numbered one has an unknown outcome. Operations of the node itself get their number at once, so
-they outlast any time without a leader.
+An operation gets a consecutive sequence number just before it is first forwarded. From then on it is resent after every
+leader change until this node applies it. Only an unnumbered operation may be refused as `no_leader`; a numbered one
+that times out has an unknown outcome. The node's internal operations are numbered immediately, so they survive any
+period without a leader.
 
     admitted --leader known--> outstanding --applied--> answered
                                    |                       ^
                                    +--applied: Queued--> waiting
 
-This module knows neither the network nor the engine: the node sends what it returns.
+This module does no I/O: the node sends what it returns.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from holdfast.table.outcomes import Granted, Outcome, Queued, Refused
 from holdfast_coordinator.node.types import Submission, Unknown
 
 NO_LEADER_AFTER_MS: Final = 2_000
-"""How long an operation waits for a leader before it is refused: longer than one election, so that a failover is a delay."""
+"""How long an operation waits for a leader before it is refused; long enough to outlast an election."""
 
 UNKNOWN_AFTER_MS: Final = 5_000
-"""How long a caller waits for the apply of its operation before the answer is `unknown_outcome`."""
+"""How long a caller waits for its operation to be applied before it gets `unknown_outcome`."""
 
 
 class Awaited(Submission):
-    """Its caller awaits `future`."""
+    """A submitted operation whose outcome is delivered through an asyncio future."""
 
     __slots__ = ("future",)
 
@@ -42,21 +42,24 @@ class Awaited(Submission):
         self.future: asyncio.Future[Outcome | Unknown] = loop.create_future()
 
     @property
-    def is_answered(self) -> bool:  # type: ignore[override]  # the future knows
+    def is_answered(self) -> bool:  # type: ignore[override]  # derived from the future
+        """Whether the caller's future is resolved or cancelled."""
         return self.future.done()
 
     def answer(self, outcome: Outcome | Unknown) -> None:
+        """Resolve the caller's future with `outcome`."""
         self.future.set_result(outcome)
 
     @property
     def taken(self) -> Outcome | Unknown | None:
+        """The delivered outcome, or None if the future is pending or cancelled."""
         future = self.future
         return future.result() if future.done() and not future.cancelled() else None
 
 
 @dataclass(slots=True)
 class Orphan:
-    """What a disconnected caller leaves in the cluster: the node has to release it."""
+    """A grant or queued acquire left behind by a disconnected caller, which the node must undo."""
 
     submission: Submission
     grant: Granted | None = None
@@ -64,7 +67,7 @@ class Orphan:
 
 @dataclass(slots=True)
 class Submissions:
-    """All submissions of this boot of this node. The three collections are disjoint."""
+    """A node's pending operations, each in exactly one of `admitted`, `outstanding` and `waiting`."""
 
     admitted: deque[Submission] = field(default_factory=deque)
     outstanding: dict[int, Submission] = field(default_factory=dict)
@@ -74,28 +77,27 @@ class Submissions:
 
     @property
     def in_flight(self) -> int:
-        """Admitted and not yet applied."""
+        """The number of operations admitted but not yet applied."""
         return len(self.admitted) + len(self.outstanding)
 
     @property
     def settled(self) -> int:
-        """How many have been applied here so far."""
+        """The number of this node's operations applied since it started."""
         return self.last_sequence - len(self.outstanding)
 
     @property
     def oldest_ns(self) -> int | None:
-        """When the oldest that a leader was sent, and that is not yet applied, was admitted."""
+        """The admission time of the oldest forwarded but unapplied operation, or None."""
         oldest = next(iter(self.outstanding.values()), None)
         return None if oldest is None else oldest.admitted_ns
 
     def number(self, submission: Submission) -> None:
-        """One of the node's own: at once."""
+        """Assign the next sequence number to an internal operation and mark it as outstanding."""
         self.last_sequence = submission.sequence = self.last_sequence + 1
         self.outstanding[submission.sequence] = submission
 
     def number_admitted(self) -> list[Operation]:
-        """A leader is known: everything admitted gets its number, and is returned. Operations of callers that have disconnected
-        meanwhile are dropped."""
+        """Assign sequence numbers to the admitted operations and return them, dropping those of disconnected callers."""
         sequence = self.last_sequence
         operations = []
         for submission in self.admitted:
@@ -109,11 +111,11 @@ class Submissions:
         return operations
 
     def forward_again(self) -> None:
-        """Whatever is outstanding may be lost: the leader, the term, or the connection is another one."""
+        """Mark all outstanding operations as unsent, so that they are forwarded again."""
         self.forwarded = 0
 
     def to_forward(self, count_max: int) -> tuple[int, list[Operation]]:
-        """The next series of outstanding operations that were not sent to the present leader: first sequence, operations."""
+        """Return the first sequence number and the operations of the next batch to send to the leader."""
         outstanding = self.outstanding
         if self.forwarded >= self.last_sequence or not outstanding:
             return 0, []
@@ -124,15 +126,17 @@ class Submissions:
                 for sequence in range(first, min(self.last_sequence, first + count_max - 1) + 1):
                     operations.append(outstanding[sequence].operation)
             except KeyError:
-                # The callers of a long entry are being answered, first those of its renewals. What was before one of them in the
-                # log is applied as well.
+                # A long entry's outcomes are being delivered, renewals first, which leaves gaps. Every operation before
+                # a gap is applied too.
                 first = sequence + 1
             else:
                 return first, operations
 
     def settle(self, sequence: int, outcome: Outcome) -> Orphan | None:
-        """This node has applied operation `sequence`, or ended the wait of it. Answers the caller. Returns what a disconnected
-        caller leaves behind."""
+        """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
+
+        Return the grant or waiter to undo if the caller has disconnected.
+        """
         submission = self.outstanding.pop(sequence, None)
         if isinstance(outcome, Queued):
             if submission is None:
@@ -153,9 +157,13 @@ class Submissions:
     def skip(
         self, last_sequence: int, is_waiting: Callable[[int], bool]
     ) -> tuple[list[Submission], list[Orphan]]:
-        """This node took over the state of another one, which contains our operations up to `last_sequence`; their outcomes are
-        not in it. Operations that will therefore never have an outcome are removed and returned: those, and waits that have ended
-        meanwhile. A wait that continues there ends like any other; if its caller has disconnected, it is among the orphans."""
+        """Reconcile the pending operations with an installed snapshot that covers those up to `last_sequence`.
+
+        A snapshot holds no outcomes. An acquire that is still queued in it continues to wait normally.
+
+        Returns:
+            The removed submissions whose outcomes are lost, and the still queued acquires of disconnected callers.
+        """
         contained = [self.outstanding[each] for each in self.outstanding if each <= last_sequence]
         for submission in contained:
             self.waiting[submission.sequence] = self.outstanding.pop(submission.sequence)
@@ -168,8 +176,7 @@ class Submissions:
         return [self.waiting.pop(sequence) for sequence in ended], orphans
 
     def abandon(self, submission: Submission) -> Orphan | None:
-        """The caller has disconnected. A waiter has to be withdrawn now, and a grant that the caller has not received has to be
-        released."""
+        """Mark a submission's caller as disconnected, and return any waiter or unreceived grant to undo."""
         submission.abandoned = True
         outcome = submission.taken
         if outcome is not None:
@@ -179,7 +186,7 @@ class Submissions:
         return Orphan(submission) if submission.sequence in self.waiting else None
 
     def answer_overdue(self, now_ns: int) -> list[Orphan]:
-        """Answer the callers that have waited long enough. Returns what the node has to release for them."""
+        """Time out overdue submissions and return the waiters that the node must withdraw."""
         refused_ns = now_ns - NO_LEADER_AFTER_MS * 1_000_000
         while self.admitted and self.admitted[0].admitted_ns <= refused_ns:
             refusal = Refused("no_leader", "the cluster has no leader that this node can reach")
@@ -187,7 +194,7 @@ class Submissions:
         unknown_ns = now_ns - UNKNOWN_AFTER_MS * 1_000_000
         for submission in self.outstanding.values():
             if submission.admitted_ns <= unknown_ns:
-                submission.answer_once(Unknown("not decided in time; ask again"))
+                submission.answer_once(Unknown("timed out waiting for the operation to commit; retry with the same request id"))
                 submission.abandoned = True
         orphans = []
         for submission in self.waiting.values():
@@ -195,8 +202,8 @@ class Submissions:
             wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
             overdue = submission.admitted_ns <= unknown_ns - wait_ms * 1_000_000
             if overdue and not submission.abandoned:
-                # It stays among the waiting ones: the log may have a grant before the withdrawal, which is then released.
-                submission.answer_once(Unknown("the end of the wait was not decided in time"))
+                # Keep it in `waiting`: a grant may precede the withdrawal in the log, and must then be released.
+                submission.answer_once(Unknown("timed out waiting for the result of a queued acquire; retry with the same request id"))
                 submission.abandoned = True
                 orphans.append(Orphan(submission))
         return orphans

@@ -1,7 +1,6 @@
-"""The port between the HTTP layer and a node, and the plain values that pass through it.
+"""The interface between the request handlers and a node, and the values that pass through it.
 
-Rule: types only. `Node` (node.py) implements `NodePort`, and so does a fake in the tests, with which the whole HTTP layer is
-tested without Raft. This module knows the operations of the lock table, and neither HTTP nor the engine.
+`Node` implements `NodePort`, as does a fake with which the HTTP layer is tested without Raft.
 """
 
 from __future__ import annotations
@@ -43,16 +42,18 @@ NodeState = Literal["leader", "follower", "candidate", "unreachable", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """The operation may have taken effect, or may still do so. The caller asks again under the same request id."""
+    """The outcome of an operation that may or may not take effect; retry with the same request id."""
 
     detail: str
 
 
 class Submission:
-    """One operation and the caller that waits for it; a subclass says how that caller is answered.
+    """A submitted operation awaiting its outcome; subclasses define how the outcome reaches the caller.
 
-    `sequence` is 0 until it has been numbered. `abandoned`: no caller waits for it. `is_answered`: it needs no response, because
-    there was one, or the caller has disconnected.
+    Attributes:
+        sequence: The operation's sequence number, or 0 until one is assigned.
+        abandoned: Whether the caller has stopped waiting.
+        is_answered: Whether no response is needed, because one was delivered or the caller disconnected.
     """
 
     __slots__ = ("abandoned", "admitted_ns", "operation", "sequence")
@@ -66,42 +67,43 @@ class Submission:
         self.abandoned = False
 
     def answer(self, outcome: Outcome | Unknown) -> None:
-        """Called once at the most. It has to be cheap, and must not raise."""
+        """Deliver the outcome to the caller; called at most once, and must be fast and not raise."""
         raise NotImplementedError
 
     def answer_once(self, outcome: Outcome | Unknown) -> None:
-        """Unless it has been answered."""
+        """Deliver the outcome unless the caller already has a response or has disconnected."""
         if not self.is_answered:
             self.answer(outcome)
 
     @property
     def taken(self) -> Outcome | Unknown | None:
-        """The answer, if the caller has it or is about to."""
+        """The outcome that was or is being delivered to the caller, or None."""
         return None
 
     @property
     def acquire_without_request_id(self) -> bool:
-        """An acquire that its caller cannot repeat."""
+        """Whether the operation is an acquire without a request id, which its caller cannot safely retry."""
         return isinstance(self.operation, Acquire) and self.operation.request_id is None
 
 
 def overloaded(retry_after_ms: int) -> Overloaded:
-    detail = "this node has more to do than it can do in time"
+    """Build the refusal that an overloaded node returns, with its retry delay."""
+    detail = "this node is overloaded; retry later"
     return Overloaded("overloaded", detail, retry_after_ms=retry_after_ms)
 
 
 def removed(name: str) -> Overloaded:
-    """Of a node that does not belong to the cluster any more. Another one takes the request at once."""
-    detail = f"{name} was removed from the cluster; ask another node"
+    """Build the refusal by which a removed node sends callers to another node immediately."""
+    detail = f"{name} was removed from the cluster; retry on another node"
     return Overloaded("no_leader", detail, retry_after_ms=0)
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One member as the answering node sees it.
+    """The status of one cluster member, as the responding node sees it.
 
-    `http` is a URL (`http://127.0.0.1:7601`), `raft` is `host:port`. `match_index` is the last log index that the member is known
-    to have on disk; only the leader knows it of others; on other nodes it is None.
+    `http` is a URL (`http://127.0.0.1:7601`) and `raft` is `host:port`. `match_index` is the last log index known to be
+    on the member's disk; only the leader knows it for other members.
     """
 
     name: str
@@ -110,15 +112,15 @@ class NodeStatus:
     state: NodeState
     match_index: int | None = None
     votes: bool = True
-    """False: it has joined, and has not caught up yet."""
+    """Whether the member is a voter; False for a learner that is still catching up."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The cluster as one node sees it, at this instant, without a request to others.
+    """One node's current view of the cluster, built without contacting its peers.
 
-    `leader_changes` counts the leaders that this process has seen; `rejected` counts, by reason, peer frames that the shield
-    refused. Both start at 0 with the process and are, like `storage`, for metrics only.
+    `leader_changes` counts the leaders seen, and `rejected` the rejected peer frames by reason. Both start at 0 with
+    the process and, like `storage`, are only for metrics.
     """
 
     node: str
@@ -130,9 +132,9 @@ class ClusterStatus:
     cluster_time_ms: int
     cluster: str = ""
     epoch: int = 0
-    """Of the addresses that this node goes by."""
+    """The version number of the address configuration that this node uses."""
     has_changed: bool = False
-    """Nodes were added, removed or moved since the cluster was founded: clients may not know all of them."""
+    """Whether members were added, removed or moved since bootstrap, so clients' node lists may be stale."""
     leader_changes: int = 0
     rejected: Mapping[str, int] = field(default_factory=dict)
     storage: StorageStatus = field(default_factory=StorageStatus)
@@ -140,7 +142,7 @@ class ClusterStatus:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """A member that has other addresses: `http` and `raft` as in `NodeStatus`, `address` is the latter as host and port."""
+    """A member's new addresses: the `http` URL, `raft` as `host:port`, and the latter parsed as `address`."""
 
     name: str
     http: str
@@ -149,116 +151,107 @@ class Moved:
 
 
 class AddressBook(Protocol):
-    """Where the addresses of the members are written down."""
+    """A reloadable source of the cluster members' addresses."""
 
     @property
     def epoch(self) -> int:
-        """Of what was read last."""
-        ...
+        """The version number of the most recently loaded addresses."""
 
     def reread(self, connected: frozenset[str]) -> tuple[Moved, ...]:
-        """What has changed since; `connected` are the members that are there. Raises `AdminRefused`: nothing was taken over."""
-        ...
+        """Reload the addresses and return the members that moved, given the currently `connected` peers.
+
+        Raises:
+            AdminRefused: The new configuration was rejected, and nothing changed.
+        """
 
 
 class NodePort(Protocol):
-    """A node, as the HTTP layer uses it. Everything is called from the one event-loop thread."""
+    """The node interface used by the request handlers, always from the event loop thread."""
 
     @property
     def machine(self) -> Machine:
-        """The replicated lock table as applied here. Raises `HalfApplied` in the middle of an entry: then await `whole`."""
-        ...
+        """The local replica of the lock table; access raises `HalfApplied` while an entry is partly applied."""
 
     async def whole(self) -> Machine:
-        """The replicated lock table as applied here, between two entries. Read it before the next `await`; never apply to it."""
-        ...
+        """Wait until no entry is partly applied, and return the local replica of the lock table.
+
+        Read the table before the next `await`, and never modify it.
+        """
 
     @property
     def leader(self) -> str | None:
-        """The node that leads, as far as this one knows."""
-        ...
+        """The current leader's name, or None if this node knows no leader."""
 
     @property
     def is_ready(self) -> bool:
-        """A leader is known and what is applied here is close to what is committed."""
-        ...
+        """Whether this node knows a leader and has applied nearly all committed entries."""
 
     @property
     def lag_ms(self) -> int | None:
-        """Milliseconds since this node last knew that it had applied everything committed. None: it never has."""
-        ...
+        """The milliseconds since this node had last applied all committed entries, or None if it never has."""
 
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
-        """The final outcome of `operation`, which `tenant` asks for. `Refused("no_leader" | "overloaded")` is definite; `Unknown`
-        is not.
+        """Replicate an operation on behalf of `tenant` and return its final outcome.
 
-        Cancelling the awaiting task means that the caller has disconnected: the node withdraws its waiter, and releases a grant
-        without an idempotency key.
+        A `no_leader` or `overloaded` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
+        has disconnected: the node withdraws its waiter, and releases a grant without a request id.
         """
-        ...
 
     @property
     def is_full(self) -> bool:
-        """Whether an acquire would be refused as `overloaded`, unless its tenant has less than its share. Cheap."""
-        ...
+        """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
 
     def turn_away(self, tenant: str = "") -> int | None:
-        """Refuse an acquire of this tenant before it is read: after how many milliseconds it should be repeated. None: `submit`
-        would accept it."""
-        ...
+        """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None.
+
+        This lets a handler refuse a request before parsing it.
+        """
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
-        """Many at once, of one tenant: each is answered by its own `answer`, now or later, under the rules of `submit`."""
-        ...
+        """Submit a batch of one tenant's operations, delivering each outcome through its submission.
+
+        The rules of `submit` apply. An outcome may be delivered before this call returns.
+        """
 
     def abandon(self, submission: Submission) -> None:
-        """The caller of `submission` has disconnected: as if the task that awaits it had been cancelled."""
-        ...
+        """Withdraw a submission whose caller has disconnected, as cancelling `submit` does."""
 
     async def barrier(self) -> Refused | Unknown | None:
-        """None: the machine may be read now and the answer is linearizable."""
-        ...
+        """Wait until a read of the local lock table is linearizable; return None, or the failure."""
 
     async def step_down(self) -> str:
-        """Transfer the leadership; returns the new leader's name. Raises `AdminRefused`."""
-        ...
+        """Transfer leadership and return the new leader's name, or raise `AdminRefused`."""
 
     async def replace_node(self, name: str) -> None:
-        """Admit the data directory with which member `name` comes back, in place of the one it had. Raises `AdminRefused`."""
-        ...
+        """Allow member `name` to rejoin with a new data directory, or raise `AdminRefused`."""
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
-        """A node joins: it gets the log, and votes once it has caught up. Raises `AdminRefused`."""
-        ...
+        """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
 
     async def remove_member(self, name: str) -> None:
-        """A node does not belong any more. Raises `AdminRefused`."""
-        ...
+        """Remove a node from the cluster, or raise `AdminRefused`."""
 
     async def reload(self) -> int:
-        """Read the addresses of the other nodes anew; their epoch. Raises `AdminRefused`."""
-        ...
+        """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
 
     async def open_backup(self) -> tuple[bytes, PayloadReader]:
-        """The head of a snapshot file that contains at least everything applied here, and its payload. Raises `AdminRefused`."""
-        ...
+        """Return the header and payload reader of a snapshot of all applied entries, or raise `AdminRefused`."""
 
     def on_applied(self, told: Callable[[], None]) -> Callable[[], None]:
-        """Call `told` after every entry that is applied here, and after a snapshot was loaded. It has to be cheap, and must not
-        raise. Call the returned function to stop this."""
-        ...
+        """Register a callback to run after each applied entry or snapshot, and return an unsubscribe function.
 
-    def status(self) -> ClusterStatus: ...
+        The callback must be fast and must not raise.
+        """
+
+    def status(self) -> ClusterStatus: 
+        """Return this node's current view of the cluster."""
 
     @property
     def members_revision(self) -> int:
-        """Rises when nodes are added, removed or moved. Cheap."""
-        ...
+        """A counter, cheap to read, that increases when members are added, removed or moved."""
 
     def report(self) -> NodeReport:
-        """The report of this node. Reads files, so it is for people and not for the path of a request."""
-        ...
+        """Return this node's diagnostic report, which reads files and so is too slow for lock requests."""
 
     def session_ref(self, session: str) -> str:
-        """A keyed hash of a session's id: the same on every node of this cluster, and useless for acting as that session."""
-        ...
+        """Return a keyed hash of a session id that is identical on every node and cannot be used as the id."""

@@ -1,6 +1,6 @@
-"""Values that only the process of a node knows: sync times of its disk, the expiry of its certificates, its configuration.
+"""Collection of a node's health data: disk sync latency, certificate expiry and settings.
 
-Rule: read on request; only a limited window of sync times is stored. Settings with secrets are not included, nor digests of them.
+Values are read on request; only a bounded window of sync times is stored. Secrets and their digests are never included.
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config import ClusterConfig
 
 SYNCS_KEPT: Final = 1_000
-"""Some seconds under load, and some minutes when idle: the present speed of the disk, and enough values for a 99th percentile."""
+"""The number of recent disk sync durations kept for statistics.
+
+This covers seconds under load or minutes when idle, and is enough for a 99th percentile.
+"""
 
 
 class VitalSigns:
-    """Of one process. `stalls` says how often its loop was held up."""
+    """The collector of a node process's health data; `stalls` returns the number of event loop stalls."""
 
     def __init__(
         self, config: ClusterConfig, node: str, *, stalls: Callable[[], int] = lambda: 0
@@ -38,7 +41,7 @@ class VitalSigns:
         self._syncs: deque[float] = deque(maxlen=SYNCS_KEPT)
 
     def observing(self, also: Callable[[float], None]) -> Callable[[float], None]:
-        """The engine calls it with the seconds of each sync: they are stored here, and passed on."""
+        """Return a callback that records each disk sync's duration and passes it on to `observer`."""
         keep = self._syncs.append
 
         def observe(seconds: float) -> None:
@@ -48,6 +51,7 @@ class VitalSigns:
         return observe
 
     def read(self) -> Vitals:
+        """Collect the current health data, reading the certificate files and free disk space."""
         return Vitals(
             syncs=sync_times(self._syncs),
             certificates=tuple(_certificate(use, file) for use, file in self._files),
@@ -58,7 +62,7 @@ class VitalSigns:
 
 
 def certificate_files(config: ClusterConfig, node: str) -> list[tuple[str, Path]]:
-    """(setting, file) of every certificate that this node shows or trusts, because each of them expires."""
+    """Return `(setting, file)` for every certificate that this node presents or trusts."""
     files: list[tuple[str, Path]] = []
     if config.raft_tls is not None:
         raft = config.raft_tls.of(node)
@@ -72,7 +76,10 @@ def certificate_files(config: ClusterConfig, node: str) -> list[tuple[str, Path]
 
 
 def settings_of(config: ClusterConfig) -> dict[str, str]:
-    """Those that should be the same on all nodes. `limits` must be: nodes with others refuse each other."""
+    """Summarize the settings that should match on all nodes.
+
+    `limits` must match: nodes with different limits reject each other.
+    """
     timing = config.timing
     nodes = [f"{each.name} http {each.http} raft {each.raft}" for each in config.nodes]
     rates = repr(sorted(map(repr, map(dataclasses.astuple, config.rates))))
@@ -91,7 +98,8 @@ def settings_of(config: ClusterConfig) -> dict[str, str]:
     }
 
 
-def sync_times(seconds: Sequence[float] | deque[float]) -> SyncTimes:
+def sync_times(seconds: Sequence[float]) -> SyncTimes:
+    """Compute the median, 99th percentile and maximum of disk sync durations, in microseconds."""
     if not seconds:
         return SyncTimes()
     microseconds = sorted(round(each * 1e6) for each in seconds)
@@ -109,7 +117,7 @@ def _certificate(use: str, file: Path) -> CertificateReport:
     try:
         return CertificateReport(use, str(file), not_after_ms(file))
     except OSError as error:
-        return CertificateReport(use, str(file), None, error.strerror or "it cannot be read")
+        return CertificateReport(use, str(file), None, error.strerror or "the certificate file cannot be read")
     except ValueError as error:
         return CertificateReport(use, str(file), None, str(error))
 

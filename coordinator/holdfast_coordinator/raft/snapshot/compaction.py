@@ -1,19 +1,16 @@
-"""Takes snapshots, the part in the node: when to take one, and what to do with the result.
+"""Log compaction in the node: schedules snapshots and removes the log entries that they cover.
 
-The rules:
-* A process of its own does the work (compactor.py), so the loop of the node never waits for it. The node starts it, renames one
-  file, and cuts the journal.
-* One at a time. A failure is counted, logged, and tried again later; meanwhile the journal only grows.
-* While the process reads, the journal is not cut. Its entries up to the job's one are committed and on disk. If a leader installs
-  a snapshot meanwhile, that one is used, and the result of the process is deleted.
-* A tail of entries stays in front of the snapshot, so that a peer that lags a little gets entries.
-* The journal is not cut either while a connected peer lacks what would go (`cut_journal`):
+* A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
+  file and trims the journal.
+* One snapshot is taken at a time. A failure is counted, logged and retried later, while the journal grows.
+* The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
+  leader's snapshot installed meanwhile supersedes the result.
+* Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot.
+* Entries that a connected peer still needs are retained too (`trim_journal`). Otherwise:
 
-      time 0  a new node begins to receive a snapshot of some hundred megabytes
-      time 1  the leader takes the next snapshot, and cuts its journal
-      time 2  the new node has read the first one, and the entries behind it are gone: it needs the second one, and so on for ever
-
-This module does not know what an entry means: the host says which command replays it (`CompactionConfig`).
+      time 0  a new node begins to receive a snapshot of several hundred megabytes
+      time 1  the leader takes the next snapshot and trims its journal
+      time 2  the entries after the first snapshot are gone, so the node needs the second, and never catches up
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ import threading
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, Job
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
@@ -41,23 +38,29 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.compaction")
 
 SECONDS_MAX = 600.0
-"""A process that takes longer is stuck, or the machine is so busy that the journal may as well grow."""
+"""The timeout for the snapshot subprocess; beyond it, the process is stuck or the machine is overloaded."""
 RETRY_SECONDS = 30.0
-"""After a failure: its reason (a full disk, little memory) does not disappear in a moment."""
+"""The delay before retrying a failed snapshot, long because a full disk or low memory tends to persist."""
 ANSWER_BYTES_MAX = 1 << 16
 JOURNAL_FACTOR_MAX = 4
-"""How many times what is a reason for a snapshot the journal may hold for a peer that catches up. At the defaults that is 256 MiB,
-on the disk and in memory."""
+"""How far the journal may grow for a lagging peer, as a multiple of the snapshot threshold.
+
+With the defaults that is 256 MiB, both on disk and in memory.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CompactionConfig:
-    """How a node takes snapshots.
+    """The settings that control when and how a node takes snapshots.
 
-    command: starts the process; it speaks the protocol of `compactor`. parameters: given to it as they are.
-    after_entries, after_bytes: so much applied since the last snapshot is a reason for the next. A start
-    replays about twice that at worst, some seconds. keep_entries, keep_bytes: of the tail in front of a
-    snapshot; it ends at whichever comes first.
+    Attributes:
+        command: The command line of a subprocess that follows the protocol in compactor.py.
+        parameters: Values passed unchanged to the subprocess.
+        after_entries: The number of applied entries that triggers a snapshot. At worst, startup replays about twice as
+            many, which takes a few seconds.
+        after_bytes: The size of applied entries that triggers a snapshot.
+        keep_entries: The maximum number of entries retained before a snapshot.
+        keep_bytes: The maximum size of the entries retained before a snapshot.
     """
 
     command: tuple[str, ...]
@@ -70,31 +73,33 @@ class CompactionConfig:
 
 @dataclass(slots=True)
 class CompactionStats:
-    """Counters since the start."""
+    """Snapshot counts and timings since the node started."""
 
     taken: int = 0
     failed: int = 0
     superseded: int = 0
-    """Deleted, because a leader's snapshot had arrived meanwhile."""
+    """The number of snapshots discarded because the leader's snapshot was installed meanwhile."""
     observer: Callable[[float], None] | None = None
-    """Called with the seconds of each snapshot, from the decision to the cut journal."""
+    """A callback that receives each snapshot's duration in seconds, including trimming the journal."""
     last_seconds: float = 0.0
-    """How long the last one took, from the decision to the cut journal."""
+    """The last snapshot's duration, including trimming the journal."""
     last_bytes: int = 0
 
     def outcomes(self) -> dict[str, int]:
-        """How many attempts ended how."""
+        """Return the number of snapshot attempts for each outcome."""
         return {"taken": self.taken, "failed": self.failed, "superseded": self.superseded}
 
 
 def is_due(config: CompactionConfig, *, entries: int, size: int) -> bool:
-    """Whether so many entries and bytes behind the last snapshot are a reason for the next."""
+    """Return whether enough entries or bytes have been applied since the last snapshot to take another."""
     return entries >= config.after_entries or size >= config.after_bytes
 
 
-def tail_start(log_: shield.Log, index: int, config: CompactionConfig) -> int:
-    """The first entry that stays in a log of which a snapshot holds everything up to `index`. Never above
-    `index`: the log begins with an entry that the snapshot holds."""
+def tail_start(log_: message_filter.Log, index: int, config: CompactionConfig) -> int:
+    """Return the first log index to retain after taking a snapshot at `index`.
+
+    The result never exceeds `index`, because the log must begin with an entry that the snapshot covers.
+    """
     first = log_[0][1]
     end, size = index, 0
     while index > first and end - index < config.keep_entries:
@@ -106,8 +111,10 @@ def tail_start(log_: shield.Log, index: int, config: CompactionConfig) -> int:
 
 
 def cut_journal(kernel: Kernel, journal: Any, index: int, config: CompactionConfig) -> None:
-    """Let go of the entries that a snapshot up to `index` holds, but for the tail; of none as long as a peer needs them, unless the
-    journal has grown beyond JOURNAL_FACTOR_MAX."""
+    """Delete the log entries covered by the snapshot at `index`, except for the retained tail.
+
+    Nothing is deleted while a peer needs those entries, unless the journal has outgrown `JOURNAL_FACTOR_MAX`.
+    """
     start = tail_start(journal, index, config)
     is_large = (
         len(journal) > JOURNAL_FACTOR_MAX * config.after_entries
@@ -118,7 +125,10 @@ def cut_journal(kernel: Kernel, journal: Any, index: int, config: CompactionConf
 
 
 class Compactor:
-    """Of one running engine; everything but the waiting thread belongs to its event loop."""
+    """The scheduler that runs a node's snapshot subprocess and compacts the log afterwards.
+
+    Everything runs on the engine's event loop, except the thread that waits for the subprocess.
+    """
 
     def __init__(
         self,
@@ -145,7 +155,7 @@ class Compactor:
         self._stopped = threading.Event()
 
     def consider(self) -> None:
-        """Begin if it is due. Called about once a second."""
+        """Start taking a snapshot if one is due; called about once a second."""
         if self._task is not None or self._clock() < self._not_before:
             return
         entries = self._through() - self._base()
@@ -153,26 +163,29 @@ class Compactor:
             self._begin()
 
     async def take_now(self) -> SnapshotInfo | None:
-        """Take one of everything applied so far. None: it failed (and is logged), or there is nothing new."""
+        """Take a snapshot now, returning None if nothing new was applied or the attempt failed.
+
+        If a snapshot is already in progress, wait for that one. Failures are logged.
+        """
         if self._task is None and self._through() > self._base():
             self._begin()
         return None if self._task is None else await asyncio.shield(self._task)
 
     async def stop(self) -> None:
-        """End the process. What it has written so far is removed at the next start."""
+        """Kill the snapshot subprocess, leaving its temporary file for the next startup to remove."""
         self._stopped.set()
         if self._process is not None:
             self._process.kill()
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
 
-    # Inside.
+    # Internals.
 
     def _base(self) -> int:
         return 0 if self._store.newest is None else self._store.newest.index
 
     def _through(self) -> int:
-        """The last entry that a process may read: committed, and on disk."""
+        """Return the highest log index that is both applied and durable, and so safe to snapshot."""
         durable: int = self._journal.durable_index
         return min(self._kernel.applied_index, durable)
 
@@ -190,7 +203,7 @@ class Compactor:
         job = self._job()
         try:
             async with asyncio.timeout(SECONDS_MAX):
-                # A thread that only waits: starting a process from it does not fork this one's memory.
+                # The thread only waits. Starting the subprocess from it does not copy this process's memory.
                 info = await asyncio.to_thread(self._work, job)
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
@@ -204,7 +217,7 @@ class Compactor:
             self.stats.superseded += 1
             return None
         try:
-            # An error of the disk, here and below, stops the node, because everything depends on the disk.
+            # From here on, a disk error stops the node.
             self._store.adopt(job.output, info)
         except SnapshotFileError as error:
             self._failed(job, error)
@@ -231,11 +244,11 @@ class Compactor:
         self._store.remove(job.output)
         if self._base() != job.base:
             self.stats.superseded += 1
-            return  # a leader's snapshot took the place of what it was reading
+            return  # the leader's snapshot replaced the files that the subprocess was reading
         self.stats.failed += 1
         self._not_before = self._clock() + RETRY_SECONDS
         log.error(
-            "taking a snapshot failed, the journal grows meanwhile: %s", str(error) or "too slow"
+            "taking a snapshot failed and will be retried; the journal grows meanwhile: %s", str(error) or "timed out"
         )
 
     def _job(self) -> Job:
@@ -246,14 +259,14 @@ class Compactor:
             cluster=self._directory.cluster,
             base=self._base(),
             index=index,
-            term=shield.term_at(self._journal, index),
+            term=message_filter.term_at(self._journal, index),
             output=self._store.new_temporary_name(index),
             parameters=self._config.parameters,
             version=JOB_VERSION,
         )
 
     def _work(self, job: Job) -> SnapshotInfo:
-        """In a thread of its own: start the process, tell it the job, wait. Raises SnapshotError."""
+        """Run the snapshot subprocess and block until it finishes, raising `SnapshotError` on failure."""
         try:
             process = subprocess.Popen(  # noqa: S603 - the command is the host's own
                 self._config.command,
@@ -262,12 +275,12 @@ class Compactor:
                 stderr=subprocess.STDOUT,
             )
         except OSError as error:
-            raise SnapshotError(f"{self._config.command[0]} cannot be started: {error}") from error
+            raise SnapshotError(f"the snapshot subprocess {self._config.command[0]} cannot be started: {error}") from error
         self._process = process
         if self._stopped.is_set():
             process.kill()
         try:
-            # Leaving the block closes its input, which ends it, and waits for it.
+            # Leaving the block closes the subprocess's input, which makes it exit, and waits for it.
             with process:
                 assert process.stdin is not None  # noqa: S101
                 assert process.stdout is not None  # noqa: S101
@@ -275,12 +288,12 @@ class Compactor:
                 process.stdin.flush()
                 answer = process.stdout.read(ANSWER_BYTES_MAX)
         except OSError as error:
-            raise SnapshotError(f"the compactor ended early: {error}") from error
+            raise SnapshotError(f"the snapshot subprocess exited early: {error}") from error
         return _info(answer, process.returncode)
 
 
 def _info(answer: bytes, code: int) -> SnapshotInfo:
-    """The last line of the process; there may be warnings before it."""
+    """Parse the snapshot subprocess's result from its last output line, ignoring earlier warnings."""
     try:
         said = json.loads(answer.splitlines()[-1])
         if "error" in said:
@@ -289,4 +302,4 @@ def _info(answer: bytes, code: int) -> SnapshotInfo:
         return SnapshotInfo(said["index"], said["term"], said["length"], digest)
     except (ValueError, KeyError, TypeError, IndexError) as error:
         why = answer.decode("utf-8", "replace").strip()[-500:] or "nothing"
-        raise SnapshotError(f"the compactor ended with code {code} and said: {why}") from error
+        raise SnapshotError(f"the snapshot subprocess exited with code {code} and printed: {why}") from error

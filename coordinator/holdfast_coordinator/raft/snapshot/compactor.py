@@ -1,16 +1,17 @@
-"""Takes a snapshot, the part in a process of its own: replay the journal onto the previous snapshot.
+"""The snapshot subprocess, which replays the journal onto the previous snapshot.
 
-The rules:
-* It reads committed entries only (journal_reader.py), and writes one temporary file. It never renames or removes a file, and
-  holds no lock and no socket. So the files of the node stay whole, whatever happens to it (D1, D23).
-* It ends when its standard input does, and so with the process that started it.
-* It gives way to others: lowest priority, a limit on its memory, and the first to be killed if the machine runs out of memory.
+* It reads only committed entries and writes one temporary file. It never renames or removes a file and holds no lock or
+  socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
+* It exits when its standard input closes, and therefore with its parent.
+* It has the lowest CPU priority and a memory limit, and is the OOM killer's first choice.
+
+The protocol:
 
     parent   starts it, writes one line of JSON (`Job`), keeps the pipe open
     child    reads, replays, writes, syncs, reads back, checks
     child    writes one line of JSON: {"index", "term", "length", "digest"}, or {"error"}
 
-The module does not know what an entry means: the caller passes in a `Replayer`.
+The caller supplies the state machine as a `Replayer`.
 """
 
 from __future__ import annotations
@@ -50,61 +51,65 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.disk import Directory
 
 MEMORY_BYTES_MAX = 8 << 30
-"""Address space of the process: several times what the largest state needs, so that only a fault meets it."""
+"""The snapshot subprocess's address space limit: several times what the largest state needs."""
 NICENESS = 19
 OOM_SCORE_MAX = "1000"
 JOB_BYTES_MAX = 1 << 16
 EXIT_OK, EXIT_FAILED, EXIT_ABANDONED = 0, 1, 3
 JOB_VERSION = 2
-"""The program on the disk may be replaced while its node runs. An older one must not take on the job of a newer node: the first
-version passed over entries that it could not read, and would have made a snapshot of another state. It does not know this
-field, and ends."""
+"""The version of the job format that a node sends to its snapshot subprocess.
+
+The installed program may be replaced while the node runs, and an older program must reject a newer node's job. Version
+1 skipped unreadable entries and would snapshot the wrong state; it exits on the unknown `version` field.
+"""
 
 
 class Replayer(Protocol):
-    """The state, as the host keeps it."""
+    """The state machine onto which log entries are replayed to build a snapshot."""
 
-    def apply(self, index: int, term: int, payload: bytes) -> None: ...
+    def apply(self, index: int, term: int, payload: bytes) -> None: 
+        """Apply one committed log entry to the state."""
     def snapshot(self) -> bytes:
-        """Canonical: equal states give equal bytes."""
+        """Serialize the state canonically, so that equal states give equal bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What to do. `parameters` are the host's own."""
+    """A node's request to its snapshot subprocess; `parameters` are passed on to the `Replayer`."""
 
     data_dir: str
     directory_id: str
     cluster: str
     base: int
-    """The snapshot to begin with; 0: none, begin with the first entry."""
+    """The log index of the snapshot to start from, or 0 to replay from the first entry."""
     index: int
-    """The last entry to replay: committed, and on disk."""
+    """The index of the last entry to replay, which must be committed and durable."""
     term: int
-    """Its term."""
+    """The term of the last entry to replay."""
     output: str
-    """Name of the temporary file."""
+    """The name of the temporary file to write the snapshot to."""
     parameters: dict[str, Any]
     version: int = 1
-    """Of the node that gives the job."""
+    """The job format version of the requesting node."""
 
     def to_json(self) -> str:
-        """One line."""
+        """Serialize the job as one line of JSON."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, line: str) -> Job:
-        """Raises ValueError, TypeError."""
+        """Parse a job from JSON, raising `ValueError` or `TypeError` if it is invalid or too new."""
         job = cls(**json.loads(line))
         if job.version > JOB_VERSION:
-            raise ValueError("the node is of a newer version than the program on the disk")
+            raise ValueError(f"snapshot job version {job.version} is not supported: the running node is of a newer version than the "
+"installed program; reinstall that version or restart the node")
         return job
 
 
 def compact(
     files: Directory, job: Job, new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]
 ) -> SnapshotInfo:
-    """Do it. Raises SnapshotError with a sentence."""
+    """Build the job's snapshot in a temporary file, raising `SnapshotError` on failure."""
     try:
         store = SnapshotStore(files, cluster=job.cluster, life=0)
         members, payload = unwrap(store.load(job.base)[1]) if job.base else (None, None)
@@ -112,7 +117,7 @@ def compact(
         entries = read_committed(
             files,
             bytes.fromhex(job.directory_id),
-            # Without a snapshot, entry 1 is the first of all.
+            # Without a snapshot, `base` is 0 and the replay starts at entry 1.
             after=job.base,
             through=job.index,
             through_term=job.term,
@@ -137,7 +142,7 @@ def compact(
 
 
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
-    """The process. Its exit code."""
+    """Run one snapshot job from standard input and return the process's exit code."""
     _step_back()
     job = Job.from_json(_first_line())
     threading.Thread(target=_end_with_parent, daemon=True).start()
@@ -151,7 +156,7 @@ def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> in
 
 
 def _step_back() -> None:
-    # The process is short, and its garbage has no cycles worth looking for.
+    # The process is short-lived and creates few reference cycles.
     gc.disable()
     os.nice(NICENESS)
     with contextlib.suppress(ImportError, OSError, ValueError):  # not on every system
@@ -163,7 +168,7 @@ def _step_back() -> None:
 
 
 def _first_line() -> str:
-    """Unbuffered: nothing may be read ahead of what `_end_with_parent` waits for."""
+    """Read the job line from standard input, unbuffered because `_exit_with_parent` reads the same pipe."""
     line = b""
     while not line.endswith(b"\n") and len(line) < JOB_BYTES_MAX:
         piece = os.read(0, JOB_BYTES_MAX)

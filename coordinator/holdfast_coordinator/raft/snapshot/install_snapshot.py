@@ -1,9 +1,10 @@
-"""InstallSnapshot, the follower's side: collect a leader's snapshot, let the host read it, put it in the place of log and state.
+"""The follower's side of Raft's InstallSnapshot: replaces the log and state with the leader's snapshot.
 
-Rule: the old state stays whole until the new one is: first all has arrived and checks, then the host has read it, then it is
-durable, then the log is reset to it, then it is acknowledged (D10, D11).
+The old state stays intact until the new one is complete. In order: the snapshot is received and verified, the state
+machine (the host) loads it, it becomes durable, the log is reset to it, and it is acknowledged (D10 and D11 in
+docs/internals/engine.md).
 
-Not known here: the leader's side (`replication`), and what a start makes of an interrupted installation (`recovery`).
+The leader's side is in core/replication.py. storage/recovery.py finishes an interrupted installation.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def restoring(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
-    """Let the host read a snapshot, step by step. Raises `EngineFailure` if it cannot."""
+    """Load a snapshot into the state machine in steps, raising `EngineFailure` if it is unreadable."""
     try:
         yield from host.restore(info.index, info.term, payload)
     except ValueError as error:
@@ -50,12 +51,14 @@ def restoring(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None,
 
 @dataclass(slots=True)
 class Installation:
-    """A snapshot that has arrived whole, while the host reads it step by step. When that is done, the offer of
-    this stamp is acknowledged."""
+    """A fully received snapshot that the state machine is still loading.
+
+    When loading ends, the offer identified by `stamp` is acknowledged to `peer`.
+    """
 
     snapshot: SnapshotWriter
     members: Configuration | None
-    """What stands in it in front of the state."""
+    """The cluster membership stored in the snapshot, if any."""
     steps: Generator[None, None, None]
     peer: str
     term: int
@@ -63,7 +66,10 @@ class Installation:
 
 
 class SnapshotInstaller:
-    """Without a store, snapshots are ignored."""
+    """The follower component that receives and installs the leader's snapshots.
+
+    Without a snapshot store, snapshots are ignored.
+    """
 
     def __init__(
         self,
@@ -78,10 +84,10 @@ class SnapshotInstaller:
         self._store = store
         self._receiver = None if store is None else SnapshotReceiver(store)
         self.installation: Installation | None = None
-        """Of the snapshot that the host still reads."""
+        """The snapshot installation in progress, if any."""
 
     def on_snapshot(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
-        """A leader's offer of a snapshot, or a piece of it."""
+        """Handle a snapshot offer or chunk from the leader."""
         if not self._election.heard_leader(peer, message.term):
             return
         replica = self._replica
@@ -93,7 +99,7 @@ class SnapshotInstaller:
         if isinstance(message, SnapshotOffer) and replica.has_entry(
             message.index, message.last_term
         ):
-            # Going back to the snapshot would drop what was acknowledged after it (D10).
+            # Installing this snapshot would discard later entries that were already acknowledged (D10).
             receiver.discard()
             return replica.send(peer, Ack(term, message.index + 1, True, False, message.stamp))
         received = (
@@ -115,7 +121,7 @@ class SnapshotInstaller:
         )
 
     def _offered(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
-        """How many bytes of it are here."""
+        """Handle a snapshot offer and return how many of its bytes were already received."""
         info = SnapshotInfo(offer.index, offer.last_term, offer.length, offer.digest)
         installation = self.installation
         if installation is None or installation.snapshot.info != info:
@@ -124,8 +130,7 @@ class SnapshotInstaller:
         return info.length
 
     def begin(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
-        """From now on every tick lets the host read a piece. A newer snapshot takes the place of one that is
-        not read yet."""
+        """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
         self._abandon()
         assert self._store is not None  # noqa: S101 - a receiver has a store
         members, state = configuration.unwrap(self._store.payload(snapshot))
@@ -135,7 +140,7 @@ class SnapshotInstaller:
         )
 
     def advance(self) -> None:
-        """In each tick: let the host read on; install the snapshot when it has read all."""
+        """Load the next part of the received snapshot, and install and acknowledge it once fully loaded."""
         installation, replica = self.installation, self._replica
         if installation is None:
             return
@@ -155,7 +160,7 @@ class SnapshotInstaller:
         return None
 
     def close(self) -> None:
-        """Let go of the file that is being received."""
+        """Close the file of a partly received snapshot."""
         if self._receiver is not None:
             self._receiver.close()
 
@@ -166,9 +171,11 @@ class SnapshotInstaller:
             self._store.remove(installation.snapshot.name)
 
     def _install(self, installation: Installation) -> None:
-        """Replace log and state by a whole, verified snapshot of a leader. The host has come first, because
-        it might not be able to read it; then the snapshot is made durable, then the log is reset to it. A
-        crash in between leaves the old state, or what `recovery` finishes."""
+        """Make a loaded snapshot durable and reset the log to it.
+
+        The state machine loads the snapshot first, because it may be unable to read it. A crash in between leaves
+        either the old state or an installation that `recovery` finishes.
+        """
         replica, store, snapshot = self._replica, self._store, installation.snapshot
         info = snapshot.info
         assert store is not None  # noqa: S101 - a receiver has a store

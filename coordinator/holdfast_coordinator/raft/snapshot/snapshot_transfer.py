@@ -1,19 +1,19 @@
-"""Sends a snapshot from a leader to a peer whose next entry is no longer in the leader's log.
+"""Chunked snapshot transfer from the leader to a peer that needs entries no longer in the log.
+
+The messages:
 
     leader   -> peer     Offer    index, length, digest; repeated like a heartbeat, and counts as one
-    peer     -> leader   Answer   how many bytes have arrived; `refused`: they were wrong, and are deleted
-    leader   -> peer     Chunk    the next pieces, a window ahead of the last answer
+    peer     -> leader   Response how many bytes have arrived; `refused`: they were wrong, and are deleted
+    leader   -> peer     Chunk    the next chunks, a window ahead of the last response
     peer     -> leader   Ack      it is installed and durable, or the log has its last entry already (D10)
 
-The rules:
-* The peer writes a temporary file, strictly in order. A piece out of order is dropped, and the answer to the next offer says
-  where to continue. An offer contains how much had been sent before it, so an answer with less means loss. A broken connection
-  costs what was under way; the file so far is kept (D11).
-* Nothing is replaced before the whole has arrived, with the length and SHA-256 of the offer.
-* At most WINDOW_CHUNKS are under way to one peer, and one snapshot is received at a time.
+* The peer writes a temporary file strictly in order and drops out-of-order chunks. Its response to the next offer says
+  where to resume: fewer bytes than were sent before that offer means loss. The partial file survives a broken
+  connection (D11 in docs/internals/engine.md).
+* Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
+* At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
 
-This module does not know terms, connections or the log. The kernel (kernel.py) passes it only messages of the present leader, and
-installs a complete snapshot.
+The caller checks terms and passes in only the current leader's messages. install_snapshot.py installs the result.
 """
 
 from __future__ import annotations
@@ -42,25 +42,29 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 WINDOW_CHUNKS = 4
-"""1 MiB on its way: fills a fast link, and is small beside the send buffer."""
+"""The maximum number of unacknowledged snapshot chunks per peer.
+
+1 MiB in flight fills a fast link and is small compared with the send buffer.
+"""
 
 
 @dataclass(slots=True)
 class _Sending:
-    """One peer's transfer. `offer_stamp` is that of the last offer, before which `offer_sent` bytes had
-    been sent."""
+    """The progress of a snapshot transfer to one peer.
+
+    `offer_stamp` identifies the last offer, and `offer_sent` is the number of bytes sent before it.
+    """
 
     reader: SnapshotReader
     sent: int = 0
     offer_stamp: int = -1
     offer_sent: int = 0
     offered_at: float = float("-inf")
-    refusals: int = 0
 
 
 @dataclass(slots=True)
 class SnapshotSender:
-    """The leader's side, for all peers. `close` when this node leads no longer."""
+    """The leader's snapshot transfers to all peers; call `close` when leadership ends."""
 
     store: SnapshotStore
     offer_every_s: float
@@ -69,11 +73,13 @@ class SnapshotSender:
     def needed(
         self, peer: str, *, term: int, first_index: int, now: float, new_stamp: Callable[[], int]
     ) -> SnapshotOffer | None:
-        """The log begins at `first_index`, and the peer needs something from before. None: it was
-        offered a moment ago, or there is nothing to offer."""
+        """Return a snapshot offer for a peer that needs entries before the log's `first_index`.
+
+        Return None if there is no snapshot, or the last offer was too recent.
+        """
         sending = self.to.get(peer)
         if sending is not None and sending.reader.info.index < first_index:
-            # It would need another one after this. A newer one must exist: start with that.
+            # The log no longer continues from this snapshot, so a newer one exists. Send that instead.
             self.cancel(peer)
             sending = None
         if sending is None:
@@ -92,7 +98,7 @@ class SnapshotSender:
     def answered(
         self, peer: str, answer: SnapshotAnswer, *, term: int, new_stamp: Callable[[], int]
     ) -> list[SnapshotChunk]:
-        """What to send next."""
+        """Process a peer's transfer progress and return the snapshot chunks to send next."""
         sending = self.to.get(peer)
         if sending is None or sending.reader.info.index != answer.index:
             return []
@@ -102,20 +108,23 @@ class SnapshotSender:
             sending.sent = 0
         elif answer.stamp == sending.offer_stamp and answer.received < sending.offer_sent:
             sending.sent = min(sending.sent, answer.received)
-        # A peer that kept a part from an earlier connection is ahead of what was sent on this one.
+        # The peer may be ahead, having kept data from an earlier connection.
         sending.sent = max(sending.sent, min(answer.received, info.length))
         chunks = []
         end = min(info.length, answer.received + WINDOW_CHUNKS * SNAPSHOT_CHUNK_BYTES)
         while sending.sent < end:
             data = sending.reader.read(sending.sent, SNAPSHOT_CHUNK_BYTES)
             if not data:
-                raise SnapshotError(f"{self.store.path(info.index)} has become shorter")
+                raise SnapshotError(f"snapshot {self.store.path(info.index)} was truncated while being sent; check the disk")
             chunks.append(SnapshotChunk(term, new_stamp(), info.index, sending.sent, data))
             sending.sent += len(data)
         return chunks
 
     def acknowledged(self, peer: str, index: int) -> bool:
-        """The peer's log reaches this far. Whether a snapshot that was sent to its end brought it there."""
+        """End a peer's snapshot transfer if its acknowledged log index has reached the snapshot.
+
+        Return True if a transfer ended and the snapshot had been sent completely.
+        """
         sending = self.to.get(peer)
         if sending is None or index < sending.reader.info.index:
             return False
@@ -123,20 +132,21 @@ class SnapshotSender:
         return sending.sent == sending.reader.info.length
 
     def cancel(self, peer: str) -> None:
-        """The connection is gone, or the peer has what it needed."""
+        """Cancel the snapshot transfer to `peer`, if any."""
         sending = self.to.pop(peer, None)
         if sending is not None:
             sending.reader.close()
 
     def close(self) -> None:
-        """Cancel all."""
+        """Cancel all snapshot transfers."""
         for peer in list(self.to):
             self.cancel(peer)
 
     def _check_own(self, sending: _Sending) -> None:
-        """What arrived was not what was offered. If it is the file here that has decayed, this node could
-        not start again, and must not offer it for ever."""
-        sending.refusals += 1
+        """Verify the local snapshot file after a peer rejected its contents.
+
+        With a corrupt file this node could not restart, and must not keep offering it.
+        """
         index = sending.reader.info.index
         if self.store.newest is None or self.store.newest.index != index:
             return
@@ -144,20 +154,23 @@ class SnapshotSender:
             self.store.load(index)
         except SnapshotFileError as unreadable:
             raise SnapshotError(
-                f"{self.store.path(index)}: {unreadable}. A peer refused what was read from it. Put this "
-                "node back as a new one with an empty data directory"
+                f"{self.store.path(index)}: {unreadable}. A peer refused this corrupt snapshot. Replace this node, "
+"starting it with an empty data directory"
             ) from unreadable
 
 
 @dataclass(slots=True)
 class SnapshotReceiver:
-    """The follower's side."""
+    """The follower's side of a snapshot transfer, which collects chunks in a temporary file."""
 
     store: SnapshotStore
     _writer: SnapshotWriter | None = None
 
     def offered(self, info: SnapshotInfo) -> int:
-        """How many bytes of it are here. Another one than before takes the place of that."""
+        """Start or resume receiving a snapshot, and return the number of bytes already received.
+
+        A partly received different snapshot is discarded.
+        """
         writer = self._writer
         if writer is None or writer.info != info:
             self.discard()
@@ -165,7 +178,7 @@ class SnapshotReceiver:
         return writer.received
 
     def take(self, index: int, offset: int, data: bytes) -> int | None:
-        """How many bytes are here now; None: this piece is not the next one, and was dropped."""
+        """Store a snapshot chunk and return the total bytes received, or None if the chunk is not the next one."""
         writer = self._writer
         if writer is None or writer.info.index != index or writer.received != offset:
             return None
@@ -175,8 +188,11 @@ class SnapshotReceiver:
         return writer.received
 
     def complete(self) -> SnapshotWriter | None:
-        """The finished, verified, synced temporary file, once everything has arrived. Raises SnapshotFileError
-        if it is not what was offered; then nothing of it is left."""
+        """Verify, sync and return the received snapshot, or return None if it is incomplete.
+
+        Raises:
+            SnapshotFileError: The data does not match the offer, and was discarded.
+        """
         writer = self._writer
         if writer is None or not writer.is_complete:
             return None
@@ -189,13 +205,13 @@ class SnapshotReceiver:
         return writer
 
     def discard(self) -> None:
-        """Nothing of what has arrived so far is wanted."""
+        """Delete the partly received snapshot."""
         writer, self._writer = self._writer, None
         if writer is not None:
             self._guarded(writer.discard)
 
     def close(self) -> None:
-        """The node stops; the next start removes the file."""
+        """Close the partly received snapshot, leaving its file for the next startup to remove."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -206,6 +222,6 @@ class SnapshotReceiver:
             return step()
         except OSError as error:
             raise SnapshotError(
-                f"a snapshot of the leader cannot be written: {error}. Mend the disk (space, hardware), "
-                "then start the node again"
+                f"the leader's snapshot cannot be written: {error}. Free disk space or repair the disk, then start the "
+"node again"
             ) from error

@@ -1,16 +1,13 @@
-"""The data directory of one node: its owner, its lock, and how often it was opened.
+"""A node's data directory, with its identity, exclusive lock and boot counter.
 
-The rule: a directory is used only under its lock, and only by the node and cluster that it was made for. Otherwise it is refused
-before anything in it is changed.
+A directory is used only under its lock, and only by the node and cluster that it was created for. Any other directory
+is rejected before anything in it changes. The journal keeps its files beside these:
 
-    lock           flock of the running node; holds its process id
-    identity.json  format, cluster, node, and a random id of this very directory; written once
-    boot           how many times the directory was opened, and the CRC-32C of that number in hexadecimal; on disk
-                   before `open` returns, so that no two starts of a node ever share a number. Without the checksum it
-                   was written by hand
-    limits         a digest of the limits under which its log was decided (`check_limits`)
-
-This module does not know the journal (journal.py), which has its own files beside these.
+* `lock`: the running node's flock; contains its process id.
+* `identity.json`: format, cluster, node and a random directory id; written once.
+* `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
+  so two starts never share a number. A file without a checksum was written by an operator.
+* `limits`: a digest of the limits under which the log was applied (`check_limits`).
 """
 
 from __future__ import annotations
@@ -49,18 +46,19 @@ ID_BYTES = 16  # random: two directories never share an id
 
 @dataclass(frozen=True, slots=True)
 class DataDirectory:
-    """An open, locked data directory. `close` releases the lock."""
+    """A node's open data directory, exclusively locked until `close`."""
 
     files: Directory
     cluster: str
     node: str
     id: str
-    """Hexadecimal; new for every directory ever made, so that a lost disk is noticed."""
+    """The directory's random id in hexadecimal, by which peers detect a replaced disk."""
     boot: int
-    """1 at the first opening, one more at every other."""
+    """The boot counter: how many times the directory has been opened, starting at 1."""
 
     @property
     def path(self) -> Path:
+        """The location of the data directory."""
         return self.files.path
 
     @classmethod
@@ -73,29 +71,33 @@ class DataDirectory:
         disk: Disk | None = None,
         new_id: Callable[[int], str] = secrets.token_hex,
     ) -> DataDirectory:
-        """Open (or make) the directory of `node`. Raises EngineFailure with a sentence."""
+        """Open or create the data directory of `node`, lock it and increment its boot counter.
+
+        Raises:
+            EngineFailure: The directory is inaccessible, locked, damaged or owned by another node.
+        """
         try:
             files = (disk or OsDisk()).directory(path)
         except OSError as error:
-            raise EngineFailure(f"data directory {path} cannot be used: {error}") from error
+            raise EngineFailure(f"data directory {path} cannot be used: {error}; check the path and its permissions") from error
         try:
             lock(files)
             identity = _identity(files, cluster=cluster, node=node, new_id=new_id)
             return cls(files, cluster, node, identity, _next_boot(files))
         except OSError as error:
             files.close()
-            raise EngineFailure(f"data directory {path} cannot be used: {error}") from error
+            raise EngineFailure(f"data directory {path} cannot be used: {error}; check its permissions and free space") from error
         except EngineFailure:
             files.close()
             raise
 
     def close(self) -> None:
-        """Release the lock. Call it after everything that uses the files has been closed."""
+        """Release the directory lock; close all files in the directory first."""
         self.files.close()
 
 
 def lock(files: Directory) -> None:
-    """Take the directory for this process. Raises EngineFailure: another one has it."""
+    """Lock the data directory for this process, or raise `EngineFailure` if it is in use."""
     try:
         files.lock(LOCK_NAME, str(os.getpid()))
     except Locked as locked:
@@ -107,7 +109,7 @@ def lock(files: Directory) -> None:
 
 
 def _identity(files: Directory, *, cluster: str, node: str, new_id: Callable[[int], str]) -> str:
-    """The id of the directory, after a check that it belongs here; a new directory gets one."""
+    """Verify that the directory belongs to this node and return its id, initializing a new directory."""
     names = files.names()
     if IDENTITY_NAME not in names:
         return _first_identity(files, names, cluster=cluster, node=node, new_id=new_id)
@@ -119,20 +121,20 @@ def _identity(files: Directory, *, cluster: str, node: str, new_id: Callable[[in
     version = fields.get("format")
     if isinstance(version, int) and version > FORMAT_VERSION:
         raise EngineFailure(
-            f"{where} has format {version}, this program knows formats up to {FORMAT_VERSION}; "
-            "start the newer version of holdfast that wrote it"
+            f"{where} has format {version}, but this version reads formats up to {FORMAT_VERSION}; start the newer "
+"version of holdfast that wrote it"
         )
     identity = fields.get("id")
     known = fields.get("cluster"), fields.get("node")
     if version != FORMAT_VERSION or not isinstance(identity, str) or not _is_id(identity):
         raise EngineFailure(
-            f"{where} cannot be read; restore it from a copy of this very directory, "
-            "or put this node back as a new one, with an empty data directory"
+            f"{where} cannot be read; restore it from a copy of the same data directory, or replace the node, "
+"starting it with an empty data directory"
         )
     if known != (cluster, node):
         raise EngineFailure(
-            f"data directory {files.path} belongs to node {known[1]} of cluster {known[0]}, "
-            f"not to node {node} of cluster {cluster}; nothing in it was changed"
+            f"data directory {files.path} belongs to node {known[1]} of cluster {known[0]}, not to node {node} of "
+f"cluster {cluster}; nothing in it was changed. Check `data_dir` in the configuration"
         )
     return identity
 
@@ -149,12 +151,15 @@ def _first_identity(
     node: str,
     new_id: Callable[[int], str],
 ) -> str:
-    """Make a new directory ours. `boot` comes first: an identity without it would be a loss."""
+    """Initialize an empty data directory and return its new id.
+
+    The boot counter is written first, because an identity file without one is treated as damage.
+    """
     ours = {LOCK_NAME, BOOT_NAME, BOOT_NAME + TEMPORARY_SUFFIX, IDENTITY_NAME + TEMPORARY_SUFFIX}
     if others := [name for name in names if name not in ours and name != "lost+found"]:
         raise EngineFailure(
-            f"data directory {files.path} is not empty ({others[0]}) and has no {IDENTITY_NAME}; "
-            "name an empty or missing directory, or restore that file"
+            f"data directory {files.path} is not empty ({others[0]}) and has no {IDENTITY_NAME}; use an empty or new"
+" directory, or restore that file"
         )
     identity = new_id(ID_BYTES)
     write_boots(files, 0)
@@ -163,17 +168,19 @@ def _first_identity(
 
 
 def write_identity(files: Directory, *, cluster: str, node: str, identity: str) -> None:
-    """The last file of a new directory: with it, a node starts on what is there."""
+    """Write `identity.json`, which marks a new data directory as complete and so must come last."""
     fields = {"format": FORMAT_VERSION, "cluster": cluster, "node": node, "id": identity}
     replace_file(files, IDENTITY_NAME, (json.dumps(fields, indent=2) + "\n").encode())
 
 
 def check_limits(files: Directory, digest: bytes) -> None:
-    """Refuse to continue under other limits than those of the log; a directory without limits gets these.
+    """Verify that the configured limits match those stored in the directory, storing them on first use.
 
-    Time 0: a node grants the third hold of a quota of three. Time 1: it starts again under a quota of two, replays its journal,
-    and refuses what it had granted; a node with a newer snapshot replays less, and the two are in different states. Raises
-    EngineFailure.
+    Time 0: a node grants the third hold under a quota of three. Time 1: it restarts with a quota of two, replays its
+    journal and refuses that grant. A node with a newer snapshot replays less, so the replicas diverge.
+
+    Raises:
+        EngineFailure: The limits differ.
     """
     try:
         known = read_file(files, LIMITS_NAME)
@@ -182,9 +189,9 @@ def check_limits(files: Directory, digest: bytes) -> None:
         return
     if known != digest.hex().encode() + b"\n":
         raise EngineFailure(
-            f"the log in {files.path} was decided under other `limits` or `quotas` than the configuration has now, and would "
-            "be decided otherwise; put the old ones back. To change them, back the cluster up, stop it, and restore it under "
-            "the new ones"
+            f"the log in {files.path} was written under other `limits` or `quotas` than those now configured, so "
+"replaying it would give different results; put the old values back. To change them, back up the "
+"cluster, stop it, and restore it with the new values"
         )
 
 
@@ -194,24 +201,24 @@ def _next_boot(files: Directory) -> int:
         text = read_file(files, BOOT_NAME)
     boots = parse_boots(text)
     if boots is None:
-        # With a guessed number two starts of this node could share one, and the lock table would skip operations of this node, or
-        # execute them twice.
+        # A guessed number could repeat an earlier one. The lock table would then skip this node's operations or apply
+        # them twice.
         raise EngineFailure(
-            f"{files.path / BOOT_NAME} cannot be read; write into it a number that is larger than "
-            "any boot of this node in its logs, and a line feed"
+            f"{files.path / BOOT_NAME} cannot be read; write into it a number that is larger than any `boot` counter"
+" in this node's logs, followed by a newline"
         )
     write_boots(files, boots + 1)
     return boots + 1
 
 
 def write_boots(files: Directory, boots: int) -> None:
-    """How many times it was opened."""
+    """Write the boot counter file, with its checksum, atomically."""
     number = b"%d" % boots
     replace_file(files, BOOT_NAME, b"%s %08x\n" % (number, crc32c(number)))
 
 
 def parse_boots(text: bytes) -> int | None:
-    """None: the file has been damaged."""
+    """Parse the boot counter file, returning None if it is damaged."""
     number, _, checksum = text.removesuffix(b"\n").partition(b" ")
     if not text.endswith(b"\n") or not number.isdigit():
         return None

@@ -1,10 +1,9 @@
-"""The disk as a small port: what the journal needs of a directory and its files.
+"""The file system interface of Raft storage, and its operating system implementation.
 
-The rule: nothing is durable before `sync` has returned. `File.sync` covers the bytes and the size of one file; `Directory.sync`
-covers names (created, renamed, removed). Another adapter (a fault-injecting disk in memory, a simulator) may lose any part of
-what was not synced.
+Nothing is durable until `sync` returns. `File.sync` covers one file's contents and size; `Directory.sync` covers
+created, renamed and removed names. A simulated disk may lose any part of the unsynced data.
 
-This module does not know what the files mean. Every method may raise OSError, and none retries.
+Every method may raise `OSError`, and none retries.
 """
 
 from __future__ import annotations
@@ -15,119 +14,125 @@ import os
 import sys
 import threading
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+TEMPORARY_SUFFIX = ".tmp"
 DIRECTORY_MODE = 0o700  # entries contain keys, which may be personal data
 FILE_MODE = 0o600
-LARGE_BYTES = 1 << 20  # freeing so much takes about as long as starting a thread
-FREED_BYTES = 2 << 20  # of a large file, at a time
+LARGE_BYTES = 1 << 20  # freeing this much takes about as long as starting a thread
+FREED_BYTES = 2 << 20  # a large removed file is truncated in steps of this size
 FREED_EVERY_SECONDS = 0.01
-ZEROS_CHUNK_BYTES = 1 << 20  # where space cannot be reserved, zeros are written in pieces this long
+ZEROS_CHUNK_BYTES = 1 << 20  # write size for filling a file with zeros where fallocate is unavailable
 
 
 class Locked(Exception):
-    """The directory is locked by another holder; `args[0]` is what that holder wrote about itself."""
+    """Another process holds the directory lock; `args[0]` identifies that process."""
 
 
 class File(Protocol):
-    """An open file. Positions are bytes from its beginning."""
+    """An open file, read and written at byte offsets."""
 
     @property
     def name(self) -> str:
-        """Its name within the directory."""
+        """The file's name within its directory."""
 
-    def size(self) -> int: ...
+    def size(self) -> int: 
+        """Return the file size in bytes."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """At most `length` bytes; fewer only at the end of the file."""
+        """Read `length` bytes at `offset`, or fewer at the end of the file."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """All of `data`, or an OSError."""
+        """Write all of `data` at `offset`."""
 
     def reserve(self, size: int) -> None:
-        """Make the file at least `size` bytes long, with space behind them; new bytes read as zero. Raises OSError, and then the
-        file is as long as it was."""
+        """Preallocate zero-filled space so that the file has at least `size` bytes.
+
+        After an `OSError` the file has its previous size.
+        """
 
     def sync(self) -> None:
-        """Everything written to this file so far, and its size, is on disk when this returns."""
+        """Flush the file's contents and size to disk."""
 
-    def close(self) -> None: ...
+    def close(self) -> None: 
+        """Close the file."""
 
 
 class Directory(Protocol):
-    """One flat directory of one node."""
+    """A flat directory that holds one node's files."""
 
     @property
     def path(self) -> Path:
-        """Where it is, for messages."""
+        """The directory's path, for use in error messages."""
 
     def names(self) -> list[str]:
-        """The names in it, sorted."""
+        """Return the sorted names of the directory's files."""
 
     def create(self, name: str) -> File:
-        """A new empty file; an older one of that name is emptied."""
+        """Create an empty file, truncating any existing file of that name."""
 
-    def open(self, name: str) -> File: ...
+    def open(self, name: str) -> File: 
+        """Open an existing file for reading and writing."""
 
     def rename(self, old: str, new: str) -> None:
-        """Atomic, replaces `new`; durable after `sync`."""
+        """Rename a file atomically, replacing `new`; the change is durable after `sync`."""
 
-    def remove(self, name: str) -> None: ...
+    def remove(self, name: str) -> None: 
+        """Remove a file; the change is durable after `sync`."""
 
     def sync(self) -> None:
-        """Every name created, renamed or removed so far is on disk when this returns."""
+        """Flush all file creations, renames and removals to disk."""
 
     def lock(self, name: str, holder: str) -> None:
-        """Take the exclusive lock `name` until `close`, and leave `holder` there to be read.
+        """Lock the file `name` exclusively and write `holder` into it.
 
-        Raises Locked if another one has it. The lock dies with the process.
+        The lock lasts until `close` or the end of the process.
+
+        Raises:
+            DirectoryLocked: The lock is already held.
         """
 
-    def close(self) -> None: ...
+    def close(self) -> None: 
+        """Release the directory lock, if held."""
 
 
 class Disk(Protocol):
-    """Gives directories."""
+    """A file system, real or simulated, on which directories are opened."""
 
     def directory(self, path: Path) -> Directory:
-        """The directory at `path`, created (for its owner only) if it is missing, durably."""
+        """Open the directory at `path`, creating it durably with owner-only access if it is missing."""
 
 
 def replace_file(directory: Directory, name: str, data: bytes) -> None:
-    """Write the whole of file `name` atomically: after a crash it is the old one or the new one.
+    """Replace a file's contents atomically, so that a crash leaves either the old or the new file.
 
-    The data is synced under a temporary name first, so a file that bears its final name is whole.
+    The data is synced under a temporary name and then renamed.
     """
-    file = directory.create(name + TEMPORARY_SUFFIX)
-    try:
+    with closing(directory.create(name + TEMPORARY_SUFFIX)) as file:
         file.write(0, data)
         file.sync()
-    finally:
-        file.close()
     directory.rename(name + TEMPORARY_SUFFIX, name)
     directory.sync()
 
 
-TEMPORARY_SUFFIX = ".tmp"
 
 
 def read_file(directory: Directory, name: str) -> bytes:
-    """The whole of a small file."""
-    file = directory.open(name)
-    try:
+    """Read a whole file into memory."""
+    with closing(directory.open(name)) as file:
         return file.read(0, file.size())
-    finally:
-        file.close()
 
 
 class OsDisk:
-    """The real thing."""
+    """The `Disk` implementation backed by the real file system."""
 
     def directory(self, path: Path) -> OsDirectory:
+        """Open the directory at `path`, durably creating it and any missing parents."""
         missing = []
         parent = path
         while not parent.exists():
@@ -135,12 +140,12 @@ class OsDisk:
             parent = parent.parent
         for each in reversed(missing):
             each.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
-            _sync_directory(each.parent)  # or the whole directory could vanish with the power
+            _sync_directory(each.parent)  # otherwise a power failure could lose the directory
         return OsDirectory(path)
 
 
 class OsDirectory:
-    """A directory of the operating system."""
+    """The `Directory` implementation backed by the real file system."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -149,21 +154,27 @@ class OsDirectory:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
     def names(self) -> list[str]:
+        """Return the sorted names of the directory's files."""
         return sorted(entry.name for entry in self.path.iterdir())
 
     def create(self, name: str) -> OsFile:
+        """Create or truncate a file that only its owner can access."""
         flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
         return OsFile(name, os.open(self.path / name, flags, FILE_MODE))
 
     def open(self, name: str) -> OsFile:
+        """Open an existing file for reading and writing."""
         return OsFile(name, os.open(self.path / name, os.O_RDWR))
 
     def rename(self, old: str, new: str) -> None:
+        """Rename a file atomically, replacing `new`."""
         (self.path / old).replace(self.path / new)
 
     def remove(self, name: str) -> None:
-        """The name goes now. The space of a large file is given back by another thread: 64 MiB take ext4 some 40 ms, for which the
-        event loop must not be blocked."""
+        """Unlink a file, freeing a large file's space in a background thread.
+
+        On ext4, freeing 64 MiB takes about 40 ms, which must not block the event loop.
+        """
         descriptor = os.open(self.path / name, os.O_RDWR)
         try:
             size = os.fstat(descriptor).st_size
@@ -177,9 +188,11 @@ class OsDirectory:
             os.close(descriptor)
 
     def sync(self) -> None:
+        """Flush the directory's entries to disk."""
         _sync_directory(self.path)
 
     def lock(self, name: str, holder: str) -> None:
+        """Take an flock on the file `name` and write `holder` into it, or raise `DirectoryLocked`."""
         descriptor = os.open(self.path / name, os.O_RDWR | os.O_CREAT, FILE_MODE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -195,22 +208,25 @@ class OsDirectory:
         os.pwrite(descriptor, holder.encode("ascii"), 0)
 
     def close(self) -> None:
+        """Release the directory lock, if held."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
 
 class OsFile:
-    """An open file of the operating system."""
+    """The `File` implementation backed by a file descriptor."""
 
     def __init__(self, name: str, descriptor: int) -> None:
         self.name = name
         self._descriptor = descriptor
 
     def size(self) -> int:
+        """Return the file size in bytes."""
         return os.fstat(self._descriptor).st_size
 
     def read(self, offset: int, length: int) -> bytes:
+        """Read `length` bytes at `offset`, or fewer at the end of the file."""
         pieces = []
         while length:
             piece = os.pread(self._descriptor, length, offset)
@@ -222,11 +238,13 @@ class OsFile:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def write(self, offset: int, data: bytes) -> None:
+        """Write all of `data` at `offset`, continuing after short writes."""
         written = os.pwrite(self._descriptor, data, offset)
-        while written < len(data):  # a disk that fills up writes a part first, then says ENOSPC
+        while written < len(data):  # a nearly full disk gives a short write before ENOSPC
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def reserve(self, size: int) -> None:
+        """Preallocate the file to `size` bytes, restoring its previous size on failure."""
         present = self.size()
         if present >= size:
             return
@@ -242,26 +260,31 @@ class OsFile:
             for offset in range(present, size, ZEROS_CHUNK_BYTES):
                 self.write(offset, zeros[: size - offset])
         else:
-            # As fast to sync as zeros that were written (115 and 127 us at the median; an append
-            # that grows the file 171 us), and it costs nothing up front.
+            # Preallocation costs nothing up front and syncs as fast as written zeros (median 115 and 127 us, against
+            # 171 us for an append that grows the file).
             os.posix_fallocate(self._descriptor, present, size - present)
 
     def sync(self) -> None:
-        if "F_FULLFSYNC" in vars(fcntl):  # to ask for a missing attribute costs more than the call
+        """Flush the file's contents and size to disk."""
+        if "F_FULLFSYNC" in vars(fcntl):  # cheaper than looking up a missing attribute
             _sync(self._descriptor, getattr(os, "fdatasync", os.fsync))
         else:
             os.fdatasync(self._descriptor)
 
     def close(self) -> None:
+        """Close the file descriptor."""
         os.close(self._descriptor)
 
 
 def _give_back(descriptor: int, size: int) -> None:
-    """The space of a removed file, in steps: a sync of any other file waits until the file system has written down all that was
-    freed by then, which takes it tens of milliseconds for a hundred megabytes."""
+    """Truncate an unlinked file in small steps, then close it.
+
+    A sync of any other file waits until the file system has recorded all freed space, which takes tens of milliseconds
+    per hundred megabytes.
+    """
     try:
         if os.fstat(descriptor).st_nlink or _is_open_elsewhere(descriptor):
-            return  # it has another name, or is still read, and stays whole
+            return  # a hard link or a reader still needs the contents
         for end in range(size - FREED_BYTES, 0, -FREED_BYTES):
             time.sleep(FREED_EVERY_SECONDS)
             os.ftruncate(descriptor, end)
@@ -270,7 +293,10 @@ def _give_back(descriptor: int, size: int) -> None:
 
 
 def _is_open_elsewhere(descriptor: int) -> bool:
-    """Linux gives a lease for writing only on a file that has no other descriptor. Where there are no leases: perhaps."""
+    """Return whether the file may be open through another descriptor.
+
+    Linux grants a write lease only on a file with no other descriptor. Without lease support, assume that there is one.
+    """
     lease: int | None = getattr(fcntl, "F_SETLEASE", None)
     if lease is None:
         return True
@@ -291,8 +317,10 @@ def _sync_directory(path: Path) -> None:
 
 
 def _sync(descriptor: int, plain: Callable[[int], None]) -> None:
-    """On macOS `fsync` stops at the cache of the drive, and F_FULLFSYNC goes through it; a network file system may not know that
-    one. Everywhere else `plain` is enough."""
+    """Flush a descriptor with F_FULLFSYNC where supported, and with `fallback` otherwise.
+
+    On macOS, `fsync` does not flush the drive's cache. F_FULLFSYNC does, but network file systems may not support it.
+    """
     full: int | None = getattr(fcntl, "F_FULLFSYNC", None)
     if full is not None:
         try:

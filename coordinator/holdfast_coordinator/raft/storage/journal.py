@@ -1,10 +1,10 @@
-"""The log of one node on disk, behind pysyncobj's journal protocol, with a `sync` that returns only when the disk has the data.
+"""The durable Raft log (write-ahead log), implementing pysyncobj's journal interface.
 
-The rule: changes are kept in memory until `sync`, which makes them durable as ONE atomic group. After a crash at any moment the
-journal is the result of one `sync`: the last one that returned, or the one that was running. If a start finds anything else, it
-refuses with a sentence for the operator.
+Changes stay in memory until `sync` writes them as one atomic group, so the caller must sync before acting on them.
+After a crash, the journal reflects either the last completed sync or the one in progress. Any other state on disk stops
+startup with a `JournalError`.
 
-Deleting entries is an append as well (segments.py). So a deletion is never half done, and no deleted record can return:
+A deletion is also an append (segments.py), so it is never partial and a deleted record cannot reappear:
 
     time 0   entries 1..9 are on disk; the leader's log differs from 7 on
     time 1   memory: deleteEntriesFrom(7), add 7', add 8'       (durable_index falls to 6)
@@ -12,12 +12,10 @@ Deleting entries is an append as well (segments.py). So a deletion is never half
     crash before the group is whole:   9 old entries, as if the message had never arrived
     crash after it:                    1..6, 7', 8'; the old 7..9 are in front of the cut, never behind it
 
-`durable_index` counts only entries that are on disk AND still in the log. An acknowledgement above it would be false.
+`durable_index` counts only entries that are both on disk and still in the log. Never acknowledge a higher index.
 
-A torn tail (a group whose sync never returned) is dropped at a start. To tell it from a decayed disk, the last group is sealed by
-an empty group when the node falls idle, and when it stops. Damage in front of a whole group is therefore never a torn tail.
-
-This module does not know messages, peers or elections. Its caller must call `sync` before it acts.
+Startup discards a torn tail: a group whose sync never returned. To distinguish that from corruption, an idle or
+stopping node seals the last group by appending an empty one. Damage before a complete group is never a torn tail.
 """
 
 from __future__ import annotations
@@ -39,29 +37,38 @@ if TYPE_CHECKING:
 __all__ = ["Journal", "JournalError"]
 
 SEGMENT_BYTES = 64 << 20
-"""A segment is closed at this size: few files, and still small pieces to delete once a snapshot covers them."""
+"""The size at which the journal starts a new segment file.
+
+Large enough to keep the files few, and small enough that a snapshot soon makes one removable.
+"""
 RESERVE_BYTES = 4 << 20
-"""Space is reserved in steps of this size, so that a sync seldom has to write a new file size as well. And a segment of which the
-length is no multiple of it, nor that of its header alone, has been cut: a journal that was written with it is read with it."""
+"""The step in which segment files are preallocated, so that a sync rarely changes the file size.
+
+This is part of the format: a segment is considered truncated unless its size is a multiple of this value or that of a
+bare header.
+"""
 WRITTEN_AHEAD_BYTES = 256 << 10
-"""Zeros that are written behind a group when it reaches reserved space. The file system has to record the first write to a
-reserved block, which would make each sync of some kilobytes up to twice as long."""
+"""How many zero bytes are written ahead when the journal reaches unwritten preallocated space.
+
+The file system must record the first write to a preallocated block, which would up to double the time of a small sync.
+"""
 COMMAND_BYTES_MAX = 64 << 20
-"""Commands are much shorter; a longer one is a bug of the caller, and is found before it is in the log."""
+"""The maximum size of a log entry's command; a larger one indicates a bug in the caller."""
 
 _PREFIX, _SUFFIX = "journal-", ".segment"
 _ADVICE = (
-    "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran, or put "
-    "the node back as a new one with an empty data directory"
+    "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran, or "
+"replace the node, starting it with an empty data directory"
 )
 
 
 class Journal(list[Entry]):
-    """The entries of the log, `(command, index, term)`, with pysyncobj's journal protocol, and `sync`. A list, because entries are
-    looked up dozens of times for each that is appended; it is changed by that protocol alone.
+    """The Raft log as a list of `(command, index, term)` entries, made durable by `sync`.
 
-    Raises JournalError when the files cannot be trusted. After an error of `sync` the journal has failed for good: every change
-    and every later `sync` raises. Entries in memory can still be read.
+    It subclasses `list` because lookups far outnumber appends. Modify it only through pysyncobj's journal methods.
+
+    The constructor raises `JournalError` if the files are damaged. A failed sync is permanent: every later change or
+    sync raises, although the entries in memory remain readable.
     """
 
     def __init__(
@@ -74,11 +81,11 @@ class Journal(list[Entry]):
     ) -> None:
         super().__init__()
         self.sync_count = 0
-        """How many times `sync` had something to do."""
+        """The number of syncs that wrote to disk."""
         self.sync_observer: Callable[[float], None] | None = None
-        """Called with the seconds that each such sync took."""
+        """A callback that receives the duration in seconds of each sync that wrote to disk."""
         self.durable_index = 0
-        """The highest index that is on disk and has not been deleted since; 0: none."""
+        """The highest log index that is on disk and not since deleted, or 0 if there is none."""
         self._files = directory.files
         self._directory_id = bytes.fromhex(directory.id)
         self._segment_bytes = segment_bytes
@@ -86,8 +93,8 @@ class Journal(list[Entry]):
         self._clock = clock
         self._failure: str | None = None
         self._is_changed = False
-        """Something was changed since the last sync, perhaps back again."""
-        self._next = 1  # the index that the next entry must have; 0: any (an emptied log)
+        """Whether the journal was modified since the last sync, even if the change was undone."""
+        self._next = 1  # the required index of the next entry; 0 after `clear` allows any
         self._commit_index = 1
         # The values in the last group on disk. The next sync writes what differs from them in memory.
         self._disk_first = 1
@@ -95,33 +102,33 @@ class Journal(list[Entry]):
         self._disk_commit_index = 1
         self._reset = False
         self._sealed = True
-        # Where the next group goes.
+        # The write position of the next group.
         self._number = 0
         self._group = 1
         self._chain = 0
         self._offset = 0
         self._reserved = 0
         self._written = 0  # the end of the written part of the segment, zeros included
-        # (segment number, the lowest index whose present entry is in it or in a later one)
+        # Pairs of segment number and the lowest index whose current entry is in that segment or a later one.
         self._starts: list[tuple[int, int]] = []
         # Bytes of each segment but the newest, whose size is `_reserved`.
         self._closed_bytes: dict[int, int] = {}
         self._is_torn = False
         self._last_group = (segments.GROUPS_OFFSET, b"")
-        """The position and the bytes of the last group in the last segment, as found at the start."""
+        """The offset and bytes of the last group of journal records found at startup."""
         self._group_at_timer = 0
         self._file: File | None = None
         self._vote_file: VoteFile | None = None
         self._term = 0
         self._vote: str | None = None
         self._vote_on_disk: tuple[int, str | None] = (0, None)
-        """Term and vote, as the vote file has them."""
+        """The term and vote currently stored in the vote file."""
         try:
             self._open()
         except OSError as error:
             self._close_files()
             raise JournalError(
-                f"the journal in {self._files.path} cannot be used: {error}"
+                f"the journal in {self._files.path} cannot be used: {error}; check the disk and file permissions"
             ) from error
         except BaseException:
             self._close_files()
@@ -129,33 +136,36 @@ class Journal(list[Entry]):
 
     @property
     def segment_count(self) -> int:
-        """How many files the log is in."""
+        """The number of segment files in the journal."""
         return len(self._starts)
 
     @property
     def disk_bytes(self) -> int:
-        """The size of those files, including reserved space."""
+        """The total size of the segment files, including preallocated space."""
         return sum(self._closed_bytes.values()) + self._reserved
 
     # -- pysyncobj's protocol ------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry in memory. Its index must follow the last one."""
+        """Append an entry in memory; its index must directly follow the last entry's."""
         if self._failure is not None:
             self._check()
         if idx != self._next and self._next:
-            raise JournalError(f"entry {idx} cannot follow entry {self._next - 1}")
+            raise JournalError(f"log entry {idx} cannot follow entry {self._next - 1}: indexes must be consecutive")
         if len(command) > COMMAND_BYTES_MAX:
-            raise JournalError(f"an entry of {len(command)} bytes; {COMMAND_BYTES_MAX} are allowed")
+            raise JournalError(f"a log entry of {len(command)} bytes is too large; at most {COMMAND_BYTES_MAX} are allowed")
         self.append((command, idx, term))
         self._next = idx + 1
         self._is_changed = True
         if term > self._term:
-            # The term of an entry counts as seen. Otherwise an entry could be durable without its term.
+            # Adopt the entry's term. Otherwise the entry could become durable without it.
             self.setCurrentTerm(term, None)
 
     def clear(self) -> None:
-        """Delete every entry; the next one may have any index. The same sync writes the entries that are added then."""
+        """Delete all log entries and allow the next entry to have any index.
+
+        The next sync writes the deletion atomically with any entries added meanwhile.
+        """
         self._check()
         super().clear()
         self._is_changed = True
@@ -165,10 +175,10 @@ class Journal(list[Entry]):
         self._commit_index = 1
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Delete the entries from this POSITION (not index) on."""
+        """Delete the log entries from list position (not log index) `entryFrom` onwards."""
         self._check()
         if entryFrom < 0:
-            raise ValueError("a position is not negative")
+            raise ValueError(f"a journal position must not be negative, got {entryFrom}")
         count = len(self) - entryFrom
         if count <= 0:
             return
@@ -179,42 +189,47 @@ class Journal(list[Entry]):
         self._commit_index = max(1, min(self._commit_index, self._next - 1))
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        """Delete the first `entryTo` entries. The next sync removes segments without other entries."""
+        """Delete the first `entryTo` log entries; the next sync removes segments that become unused."""
         self._check()
         if entryTo < 0:
-            raise ValueError("a position is not negative")
+            raise ValueError(f"a journal position must not be negative, got {entryTo}")
         del self[:entryTo]
         self._is_changed = True
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Store how far the log is committed. Written with the next group; losing it is harmless."""
+        """Record the commit index, to be stored with the next write; losing it is harmless."""
         self._commit_index = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:
-        """At least 1, and never beyond the end of the log: a leader would commit the rest alone."""
+        """Return the commit index, clamped between 1 and the last log index.
+
+        With a commit index beyond its log, a leader would commit new entries without a quorum.
+        """
         return max(1, min(self._commit_index, self._next - 1))
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Durable with the next sync, which must come before any message that depends on it."""
+        """Set the current term and vote; sync before sending any message that depends on them."""
         self._check()
         self._term, self._vote = term, votedForNodeId
         self._is_changed = True
 
     def getCurrentTerm(self) -> int:
+        """Return the current Raft term."""
         return self._term
 
     def getVotedForNodeId(self) -> str | None:
+        """Return the node voted for in the current term, or None."""
         return self._vote
 
     def onOneSecondTimer(self) -> None:
-        """When nothing was written for a second: seal the last group, and write the commit index."""
+        """Persist the commit index and mark the last write as complete once the journal is idle for a second."""
         self._check()
         if self._group == self._group_at_timer and not self._is_dirty() and not self._is_sealed():
             self._write()
         self._group_at_timer = self._group
 
     def _destroy(self) -> None:
-        """Sync, seal and close. Afterwards every change raises."""
+        """Sync and close the journal, after which every change raises `JournalError`."""
         if self._file is None:
             return
         try:
@@ -231,14 +246,15 @@ class Journal(list[Entry]):
 
     @property
     def failed(self) -> bool:
-        """An error has ended this journal, or it was closed."""
+        """Whether the journal is unusable because a write failed or it was closed."""
         return self._failure is not None
 
     def sync(self) -> None:
-        """Make everything durable, as one group; nothing to do when nothing changed.
+        """Write all pending changes to disk atomically.
 
-        Raises JournalError on any error of the disk, and at every later call: after a failed fsync the
-        kernel may have dropped the pages, and another fsync that succeeds proves nothing.
+        Raises:
+            JournalError: This or an earlier write failed. After a failed fsync the kernel may have dropped the pages,
+                so a later successful fsync proves nothing.
         """
         if not self._is_changed:
             return
@@ -251,7 +267,7 @@ class Journal(list[Entry]):
     def _write(self) -> None:
         begun = self._clock()
         try:
-            # The vote first: an entry on disk then never has a term that the vote file does not know.
+            # Write the vote first, so that no entry on disk has a higher term than the vote file.
             if (self._term, self._vote) != self._vote_on_disk:
                 self._write_vote()
             has_news = self.durable_index < self._next - 1 or self._is_log_dirty()
@@ -265,8 +281,8 @@ class Journal(list[Entry]):
             if not isinstance(error, OSError):
                 raise
             raise JournalError(
-                f"{self._failure}; the node stops here, and what it had not yet acknowledged may be lost. "
-                "Mend the disk (space, hardware), then start the node again"
+                f"{self._failure}; the node is stopping, and unacknowledged writes may be lost. Free disk space or "
+"repair the disk, then start the node again"
             ) from error
         self.sync_count += 1
         if self.sync_observer is not None:
@@ -274,7 +290,7 @@ class Journal(list[Entry]):
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise JournalError(f"the journal has ended: {self._failure}")
+            raise JournalError(f"the journal no longer accepts writes: {self._failure}")
 
     def _is_dirty(self) -> bool:
         return self._is_log_dirty() or (self._term, self._vote) != self._vote_on_disk
@@ -288,11 +304,11 @@ class Journal(list[Entry]):
         )
 
     def _is_sealed(self) -> bool:
-        """The last group is an empty one with the known commit index."""
+        """Return whether the journal ends in a seal: an empty group that stores the current commit index."""
         return self._sealed and self.getRaftCommitIndex() == self._disk_commit_index
 
     def _first(self) -> int:
-        """The index of the first entry, or of the one that would be; 0: any."""
+        """Return the first log index, or the next index if the log is empty (0 allows any)."""
         return self[0][1] if self else self._next
 
     def _write_vote(self) -> None:
@@ -300,9 +316,9 @@ class Journal(list[Entry]):
         self._vote_on_disk = self._term, self._vote
 
     def _write_group(self) -> None:
-        """One group from what differs between memory and disk; one write and one fdatasync."""
-        first = self[0][1] if self else self._next  # as `_first`
-        # Entries that were deleted before they were on disk leave a gap; an emptied log has no end to continue.
+        """Append all unsynced log changes as one group, with one write and one fdatasync."""
+        first = self[0][1] if self else self._next  # `_first_index`, inlined
+        # Entries deleted before reaching the disk leave a gap, and a cleared log has no end to continue from.
         reset = self._reset or self._disk_next == 0 or first > self.durable_index + 1
         keep_to = max(first - 1, 0) if reset else self.durable_index
         entries = self[keep_to + 1 - first :] if first else []
@@ -315,12 +331,12 @@ class Journal(list[Entry]):
             steps = -(-end // self._reserve_bytes)
             self._reserved = steps * self._reserve_bytes
             self._segment.reserve(self._reserved)
-            self._segment.sync()  # the length first, so that a file of another length is recognised as cut
+            self._segment.sync()  # persist the size first, so that any other size reveals truncation
         if end > self._written:
             self._written = min(end + WRITTEN_AHEAD_BYTES, self._reserved)
             data = data.ljust(self._written - self._offset, b"\0")
         segment = self._file
-        assert segment is not None  # noqa: S101 - see `_segment`, which would be one more call for each entry
+        assert segment is not None  # noqa: S101 - `_segment`, inlined to save a call per entry
         segment.write(self._offset, data)
         segment.sync()
         is_seal = not entries and (self._disk_first, self._disk_next) == (first, self._next)
@@ -334,13 +350,13 @@ class Journal(list[Entry]):
         self.durable_index = max(self._next - 1, 0)
 
     def _took(self, header: GroupHeader, following: int) -> None:
-        """Account for a group that is on disk; `following` is the index after the last entry."""
+        """Update the record of what is on disk after replaying a group whose entries end before `following`."""
         self._disk_first, self._disk_next = header.first_index, following
         self._disk_commit_index = header.commit_index
         self._cut_to(header.keep_to)
 
     def _cut_to(self, keep_to: int) -> None:
-        """A group on disk has deleted the entries above this index."""
+        """Lower the segments' recorded start indexes after the entries above `keep_to` were deleted."""
         for position in range(len(self._starts) - 1, -1, -1):
             number, start = self._starts[position]
             if start <= keep_to + 1:
@@ -348,8 +364,10 @@ class Journal(list[Entry]):
             self._starts[position] = (number, keep_to + 1)
 
     def _begin_segment(self) -> None:
-        """A new segment gets its final name only when its header is on disk, and is noted in the vote file before it is used: so
-        a lost segment is detected.
+        """Create the next segment file and direct writes to it.
+
+        The file gets its final name only once its header is durable. The vote file records it before use, so that a
+        lost segment is detected.
         """
         header = SegmentHeader(self._number + 1, self._group, self._disk_next, self._chain)
         name = _segment_name(header.number)
@@ -364,7 +382,7 @@ class Journal(list[Entry]):
         self._write_vote()
 
     def _drop_segments(self) -> None:
-        """Remove segments whose every entry is deleted, oldest first, so that no gap can be left."""
+        """Remove the segments that hold only deleted entries, oldest first so that a crash leaves no gap."""
         while len(self._starts) > 1 and self._starts[1][1] <= max(self._disk_first, 1):
             self._files.remove(_segment_name(self._starts[0][0]))
             self._files.sync()
@@ -375,12 +393,12 @@ class Journal(list[Entry]):
 
     @property
     def _segment(self) -> File:
-        assert self._file is not None  # noqa: S101 - open until _destroy, which _check respects
+        assert self._file is not None  # noqa: S101 - open until _destroy, after which changes raise
         return self._file
 
     @property
     def _votes(self) -> VoteFile:
-        assert self._vote_file is not None  # noqa: S101 - open until _destroy, which _check respects
+        assert self._vote_file is not None  # noqa: S101 - open until _destroy, after which changes raise
         return self._vote_file
 
     def _open(self) -> None:
@@ -388,7 +406,7 @@ class Journal(list[Entry]):
         numbers = [number for name in names if (number := _segment_number(name))]
         if VOTE_NAME not in names:
             if numbers:
-                self._refuse(VOTE_NAME, 0, "the file of the term and the vote is missing")
+                self._refuse(VOTE_NAME, 0, "the file that stores the Raft term and vote is missing")
             VoteFile.create(self._files, self._directory_id)
         self._vote_file = VoteFile.open(self._files, self._directory_id)
         self._term, self._vote = self._vote_on_disk = self._vote_file.term, self._vote_file.vote
@@ -400,14 +418,14 @@ class Journal(list[Entry]):
             self._replay(numbers)
         else:
             self._begin_segment()
-        # Nothing is refused from here on, so files may be changed.
+        # Validation is complete, so files may be changed from here on.
         for name in names:
             if name.endswith(TEMPORARY_SUFFIX) and name.startswith((_PREFIX, VOTE_NAME)):
                 self._files.remove(name)
-        # The last group may be in the page cache only. A killed process leaves it to be written; a sync that failed leaves it
-        # marked as written, so that another sync does nothing, and it is gone with the power. So it is written again. The ones
-        # before it are on disk: each was synced before the next began. With it the zeros behind it, up to the end of the file, for
-        # the same reason; and the torn tail is gone before anything takes its place.
+        # Rewrite the last group, which may exist only in the page cache. After a kill it is still dirty; after a failed
+        # sync it is marked clean, so another sync would skip it and a power failure would lose it. Earlier groups are
+        # durable, because each was synced before the next began. The trailing zeros are rewritten for the same reason,
+        # which also erases a torn tail before its space is reused.
         position, group = self._last_group
         self._segment.write(position, group.ljust(self._reserved - position, b"\0"))
         self._written = self._reserved
@@ -421,14 +439,14 @@ class Journal(list[Entry]):
         last = replay.last
         if last is None:
             if numbers[0] != 1:
-                self._refuse(_segment_name(numbers[0]), 0, "the segments before it are missing")
+                self._refuse(_segment_name(numbers[0]), 0, "earlier journal segments are missing")
             return
         name = _segment_name(numbers[0])
         if replay.first > last.first_index > 0:
-            what = f"entries {last.first_index} to {replay.first - 1} are missing before it"
+            what = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
             self._refuse(name, 0, what)
         if self._group <= self._votes.group:
-            what = f"the journal ends here, but group {self._votes.group} was once on disk"
+            what = f"the journal ends here, but record group {self._votes.group} was once on disk: data has been lost"
             self._refuse(_segment_name(numbers[-1]), self._offset, what)
         self._next = self._disk_next
         if last.first_index:
@@ -437,9 +455,9 @@ class Journal(list[Entry]):
         self.durable_index = max(self._next - 1, 0)
         self._commit_index = last.commit_index
         self._disk_commit_index = self.getRaftCommitIndex()
-        self._sealed = False  # the first idle second seals what was found
+        self._sealed = False  # sealed again after the first idle second
         if self and self[-1][2] > self._term:
-            what = f"it knows term {self._term}, but the log ends in term {self[-1][2]}"
+            what = f"the vote file is out of date: it has term {self._term}, but the log ends in term {self[-1][2]}"
             self._refuse(VOTE_NAME, 0, what)
 
     def _replay_segment(self, number: int, replay: _Replay, *, is_last: bool) -> None:
@@ -453,12 +471,12 @@ class Journal(list[Entry]):
             replay.begin(header.first_index)
             self._group, self._chain = header.first_group, header.chain
         if (header.number, header.first_group, header.chain) != (number, self._group, self._chain):
-            self._refuse(name, 0, "it does not continue the segment before it")
+            self._refuse(name, 0, "this journal segment does not continue the segment before it")
         self._starts.append((number, max(replay.next, 1)))
         contents = segments.decode_segment(data, header, self._directory_id)
         for group, entries in contents.groups:
             if not replay.take(group, entries):
-                what = f"group {group.sequence} continues at entry {group.keep_to + 1}, a gap"
+                what = f"the log has a gap: record group {group.sequence} continues at entry {group.keep_to + 1}"
                 self._refuse(name, segments.GROUPS_OFFSET, what)
             self._took(group, replay.next)
         self._number, self._group, self._chain = number, contents.next_group, contents.chain
@@ -467,7 +485,7 @@ class Journal(list[Entry]):
             self._judge_damage(name, data, contents.damage, is_last=is_last)
         if len(data) != segments.GROUPS_OFFSET and len(data) % self._reserve_bytes:
             self._refuse(
-                name, len(data), "the file ends here, but was longer once: it has been cut"
+                name, len(data), "the journal segment has been truncated"
             )
         if not is_last:
             self._closed_bytes[number] = len(data)
@@ -479,20 +497,20 @@ class Journal(list[Entry]):
     def _judge_damage(
         self, name: str, data: bytes, damage: segments.Damage, *, is_last: bool
     ) -> None:
-        """Return if it is a torn tail, which was never acknowledged; refuse anything else."""
+        """Raise `JournalError` unless the damage is an interrupted last write, which was never acknowledged."""
         if not damage.may_be_torn:
             self._refuse(name, damage.offset, damage.what)
         if not is_last:
-            self._refuse(name, damage.offset, f"{damage.what}, and a later segment follows")
+            self._refuse(name, damage.offset, f"{damage.what}, and a later segment follows, so synced data is corrupt")
         after = segments.later_group(data, self._offset, self._group, self._directory_id)
         if after is not None:
             what = (
-                f"{damage.what}, but whole entries follow at offset {after}: this was on disk once"
+                f"{damage.what}, but valid entries follow at offset {after}, so synced data is corrupt"
             )
             self._refuse(name, damage.offset, what)
         if not segments.is_missing_something(data, self._offset, self._directory_id):
             what = (
-                f"{damage.what}, but nothing of it is missing: it has changed since it was written"
+                f"{damage.what}, but the write was complete, so the data has changed since it was written"
             )
             self._refuse(name, damage.offset, what)
 
@@ -507,7 +525,7 @@ class Journal(list[Entry]):
 
 
 class _Replay:
-    """The log after the groups that have been read so far."""
+    """The log being rebuilt in memory while the segment files are read."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -517,12 +535,12 @@ class _Replay:
         self.is_empty = True  # no segment was read yet
 
     def begin(self, first_index: int) -> None:
-        """The history before this index was dropped."""
+        """Start the replay at `first_index`, since earlier entries were compacted away."""
         self.first = self.next = first_index
         self.is_empty = False
 
     def take(self, group: GroupHeader, entries: list[Entry]) -> bool:
-        """False: the group does not touch the log before it."""
+        """Apply one group of records to the rebuilt log, returning False if it would leave a gap."""
         if group.reset:
             self.entries = []
             self.first = self.next = group.first_index
@@ -545,7 +563,7 @@ def _segment_name(number: int) -> str:
 
 
 def _segment_number(name: str) -> int:
-    """0: not a segment."""
+    """Return the segment number in a file name, or 0 if the file is not a segment."""
     digits = name.removeprefix(_PREFIX).removesuffix(_SUFFIX)
     is_number = digits.isascii() and digits.isdigit()
     return int(digits) if is_number and name == _segment_name(int(digits)) else 0

@@ -1,18 +1,19 @@
-"""Reads the committed entries of a journal that another process is writing.
+"""Read-only access to the committed entries of a journal that another process is writing.
 
-The rule: the reader asks only for entries that the writer has reported as committed and durable, and the writer keeps the
-segments of those while the reader works. Later entries may be half written, or cut away again, and are never read:
+The reader requests only entries that the writer reported as committed and durable, and the writer keeps their segments
+meanwhile. Later entries may be partly written or truncated, and are never returned:
 
     time 0   the writer: "entries up to 900 are committed and on disk"
     time 1   the reader reads segment files; the last of them ends in the middle of group 1234
-    time 2   groups up to 1233 are replayed, with every cut that they contain
+    time 2   groups up to 1233 are replayed, including their truncations
 
-Committed entries are never cut, so the entries up to 900 are right, whichever later groups the reader saw. It changes nothing and
-does not judge damage. An invalid group ends the reading; if a requested entry is then missing, `Missing` is raised.
+Committed entries are never truncated, so those up to 900 are correct whichever later groups the reader saw. Reading
+stops at the first invalid group, without classifying the damage.
 """
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.storage import segments
@@ -25,15 +26,17 @@ if TYPE_CHECKING:
 
 
 class Missing(Exception):
-    """The journal's files do not hold what was asked for; str() says what."""
+    """The requested log entries cannot be read from the journal files."""
 
 
 def read_committed(
     files: Directory, directory_id: bytes, *, after: int, through: int, through_term: int
 ) -> list[Entry]:
-    """The entries `after` + 1 to `through`, the last of which must be of `through_term`.
+    """Read the committed log entries from `after + 1` to `through`, inclusive.
 
-    Raises Missing, OSError.
+    Raises:
+        EntriesUnavailable: An entry is missing, or the last entry's term is not `through_term`.
+        OSError: A segment cannot be read.
     """
     replay = _Replay()
     for name in _needed(files, directory_id, after):
@@ -46,32 +49,32 @@ def read_committed(
             replay.begin(header.first_index)
         for group, entries in segments.decode_segment(data, header, directory_id).groups:
             if not replay.take(group, entries):
-                raise Missing(f"{files.path / name}: group {group.sequence} follows a gap")
+                raise Missing(f"{files.path / name}: record group {group.sequence} follows a gap in the log")
     first = replay.next - len(replay.entries)
     wanted = replay.entries[max(0, after + 1 - first) : through + 1 - first]
     if [index for _, index, _ in wanted] != list(range(after + 1, through + 1)):
-        raise Missing(f"{files.path}: entries {after + 1} to {through} are not all there")
+        raise Missing(f"{files.path}: some of the log entries {after + 1} to {through} are missing")
     if wanted and wanted[-1][2] != through_term:
-        raise Missing(f"{files.path}: entry {through} is not of term {through_term}")
+        raise Missing(f"{files.path}: log entry {through} does not have the expected term {through_term}")
     return wanted
 
 
 def _needed(files: Directory, directory_id: bytes, after: int) -> list[str]:
-    """The segments from the last one that began no later than entry `after` + 1. A cut in it may reach
-    further back, to entries that are not asked for."""
+    """Return the names of the segment files needed to read the entries after index `after`.
+
+    The first is the newest segment that began at or before `after + 1`. A truncation in it may reach further back, but
+    only to entries that were not requested.
+    """
     names = [name for name in files.names() if _segment_number(name)]
     needed: list[str] = []
     for name in reversed(names):
         needed.insert(0, name)
-        file = files.open(name)
-        try:
+        with closing(files.open(name)) as file:
             head = file.read(0, segments.GROUPS_OFFSET)
-        finally:
-            file.close()
         try:
             header = segments.decode_segment_header(head, directory_id)
         except segments.SegmentError:
-            continue  # said where it is read
+            continue  # `read_committed` reports the error
         if 0 < header.first_index <= after + 1:
             break
     return needed

@@ -1,13 +1,10 @@
-"""Writes a data directory that begins with a given state: what a restore gives each node of a new cluster.
+"""Creation of data directories from a backup, for the nodes of a restored cluster.
 
-The rules:
-* Only an empty directory, under its lock, is written to. `identity.json` is written last. No node starts without it, so an
+* Only an empty, locked directory is written. `identity.json` comes last and no node starts without it, so an
   interrupted restore leaves nothing that could run.
-* The log begins with the end of the state, as after the installation of a leader's snapshot; it has no earlier entries.
-* The nodes meet as founders (peers.py): they agree on the data directory of each node before any of them votes, and directories
-  of the previous cluster are refused.
-
-Not known here: what the state means, and where it comes from.
+* The log starts at the state's last entry, as it does after installing a leader's snapshot.
+* The nodes bootstrap as a new cluster (membership/peers.py): they agree on every node's data directory before voting,
+  and reject the directories of the previous cluster.
 """
 
 from __future__ import annotations
@@ -19,12 +16,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import PeerBook
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    PIECE_BYTES,
-    SnapshotInfo,
-    SnapshotStore,
-    describe,
-)
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore, describe
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.datadir import (
     ID_BYTES,
@@ -42,16 +34,21 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 NOT_OURS = frozenset({LOCK_NAME, "lost+found"})
-"""What may be in a directory that counts as empty: our own lock, and what a file system of its own brings along."""
+"""File names that are ignored when checking that a data directory is empty."""
 
 INDEX_MIN = 2
-"""Each new journal has an entry 1 that counts as committed. A log that began with another entry 1 would contradict it, and no node
-with an empty directory could join."""
+"""The lowest log index at which a restored cluster may start.
+
+Every new journal has a committed entry 1. A different entry 1 would conflict with it, and no empty node could join.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Seed:
-    """The state after entry `index` of `term`, with which a cluster begins. An index below INDEX_MIN becomes that."""
+    """The initial state of a restored cluster, as of log entry `index` in `term`.
+
+    An index below `INDEX_MIN` is raised to that value.
+    """
 
     cluster: str
     index: int
@@ -67,8 +64,13 @@ def seed_all(
     disk: Disk | None = None,
     new_id: Callable[[int], str] = secrets.token_hex,
 ) -> SnapshotInfo:
-    """Write the directories of some or all `members`, by name. All are locked and looked at before the first is written to. Raises
-    EngineFailure with a sentence."""
+    """Write the initial state into each node's data directory and return the snapshot's metadata.
+
+    `directories` maps some or all `members` to paths. All are locked and checked before any is written.
+
+    Raises:
+        EngineFailure: A directory is in use, not empty or not writable.
+    """
     seed = replace(seed, index=max(seed.index, INDEX_MIN))
     info = describe(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
@@ -81,8 +83,8 @@ def seed_all(
                 _fill(seed, info, files, node, members, new_id(ID_BYTES))
             except OSError as error:
                 raise EngineFailure(
-                    f"data directory {files.path} cannot be written ({error}); nothing starts on it. Empty it and "
-                    "restore again"
+                    f"data directory {files.path} cannot be written ({error}), so no node can start from it. Empty it and "
+"restore again"
                 ) from error
     return info
 
@@ -91,14 +93,14 @@ def _empty_directory(disk: Disk, path: Path) -> Directory:
     try:
         files = disk.directory(path)
     except OSError as error:
-        raise EngineFailure(f"data directory {path} cannot be used: {error}") from error
+        raise EngineFailure(f"data directory {path} cannot be used: {error}; check the path and its permissions") from error
     try:
         lock(files)
         others = sorted(set(files.names()) - NOT_OURS)
         if others:
             raise EngineFailure(
-                f"data directory {path} is not empty ({others[0]}); a restore goes into empty ones only. Move the old "
-                "one away, and keep it until the restored cluster serves"
+                f"data directory {path} is not empty ({others[0]}); a restore needs an empty directory. Move the old one"
+" away, and keep it until the restored cluster is serving"
             )
     except BaseException:
         files.close()
@@ -117,12 +119,10 @@ def _fill(
     directory = DataDirectory(files, seed.cluster, node, directory_id, boot=0)
     store = SnapshotStore(files, cluster=seed.cluster, life=0)
     writer = store.receive(info)
-    view = memoryview(seed.payload)
-    for offset in range(0, len(view), PIECE_BYTES):
-        writer.write(bytes(view[offset : offset + PIECE_BYTES]))
+    writer.write_all(seed.payload)
     writer.finish()
     store.adopt(writer.name, info)
-    store.load(info.index)  # read back, and checked
+    store.load(info.index)  # read back to verify
     journal = Journal(directory)
     recovery.reset(journal, info)
     journal._destroy()

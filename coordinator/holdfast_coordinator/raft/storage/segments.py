@@ -1,30 +1,28 @@
-"""The bytes of a journal segment: pure functions from entries to bytes and back.
+"""The binary format of journal segment files, as pure encoding and decoding functions.
 
-A segment is a header and then groups. A group is what one `sync` writes: it cuts the log after `keep_to` and then appends its
-entries. Nothing is ever overwritten: to delete entries is to write a group with a lower `keep_to`. Replaying the groups in order
-gives the log.
+A segment is a header followed by groups. A group holds the records of one `sync`: it truncates the log after `keep_to`
+and then appends its entries. Nothing is overwritten; entries are deleted by writing a group with a lower `keep_to`.
+Replaying the groups in order rebuilds the log.
 
     segment   magic, format, directory id, number, first group, first index, chain, crc
     group     magic, flags, count, sequence, first index, keep_to, commit index, body length, chain, crc
     record    crc, length, index, term, payload                                     (all little-endian)
 
-Every CRC32C continues the previous one: the crc of a record is seeded with that of the record (or the group header) in front of
-it, and a group header contains, as `chain`, the crc that ended the previous group. So a record is valid only in its place, in its
-group, and in its history. A header also has a crc of its own (seeded with the directory's id), because after damage the chain is
-broken, and one question remains: does a later group exist?
+The CRC32C checksums are chained. A record's checksum is seeded with that of the preceding record or group header, and a
+group header stores the previous group's final checksum as `chain`. A record is thus valid only at its own position in
+its own history. Each header also has an independent checksum, seeded with the directory id, so that later groups can be
+found after damage breaks the chain.
 
-The answer decides what the damage means. A group is written only after the previous one was synced:
+Later groups determine what damage means, because a group is written only after the previous one was synced:
 
     time 0   group 7 is written and synced; its entries are acknowledged
     time 1   group 8 is written (perhaps in part, perhaps its end before its beginning)
     time 2   the power fails before the sync of group 8 returns: nothing of it was acknowledged
 
-So an invalid group without a later one may be a torn tail, and can be dropped whole. If a later group follows, the invalid one
-had been synced, and the damage is damage to acknowledged entries. A tail is torn only if a part is missing. The space was zeros
-before, so a write that was cut off leaves zeros at its end or its beginning, and a sector that never arrived is zero. A group
-that is complete and invalid was on disk once, and has changed.
-
-This module does not know files, nor what to do about damage.
+An invalid group followed by another group had been synced, so acknowledged entries are corrupt. An invalid last group
+is a torn tail, and can be discarded, only if part of it is missing. The space held zeros before, so an interrupted
+write leaves zeros at its start, at its end or in a whole sector. A complete but invalid group was corrupted after it
+was written.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Entry: TypeAlias = "tuple[bytes, int, int]"
-"""(command, index, term): the shape that pysyncobj wants."""
+"""A log entry as pysyncobj represents it: `(command, index, term)`."""
 
 FORMAT_VERSION = 1
 SEGMENT_MAGIC = b"HFJOURNL"
@@ -49,58 +47,65 @@ GROUPS_OFFSET = 64  # a segment's first group begins here
 
 _SEGMENT = struct.Struct("<8sI16sQQQI")
 _GROUP = struct.Struct("<8sIIQQQQQI")
-_RECORD = struct.Struct("<IQQ")  # what the record's crc covers, with the payload behind it
+_RECORD = struct.Struct("<IQQ")  # the record's crc covers these fields and the payload
 _CRC = struct.Struct("<I")
 _RECORD_WITH_CRC = struct.Struct("<IIQQ")
 GROUP_HEADER_BYTES = _GROUP.size + _CRC.size
 RECORD_HEADER_BYTES = _RECORD_WITH_CRC.size
 
 SECTOR_BYTES = 512
-"""What a drive writes as a whole or not at all; larger sectors consist of these."""
+"""The smallest unit that a drive writes atomically."""
 
 _FLAG_RESET = 1
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The place of a segment in the history of its journal."""
+    """The header of a segment file, which gives the segment's position in the journal."""
 
     number: int
-    """1, 2, 3, ...; also in the file's name."""
+    """The segment's sequence number, starting at 1; also part of the file name."""
     first_group: int
     first_index: int
-    """The index that followed the last entry when the segment was begun."""
+    """The next log index at the time the segment was created."""
     chain: int
-    """The crc that ended the group before `first_group`."""
+    """The final checksum of the previous segment, from which this segment's checksum chain continues."""
 
 
 class GroupHeader(msgspec.Struct):
-    """What one sync did to the log, besides the entries it added. One is made for each sync, so without a call of Python."""
+    """The header of a group: the journal records written by one sync.
+
+    A msgspec struct, because every sync creates one and its constructor runs in C.
+    """
 
     sequence: int
     first_index: int
-    """The log begins here (older entries were dropped); 0: the log is empty and may begin anywhere."""
+    """The first index still in the log, or 0 if the log is empty and may start at any index."""
     keep_to: int
-    """Entries above this index are deleted; the group's own entries follow at keep_to + 1."""
+    """The last log index to keep; later entries are deleted and replaced by the group's entries."""
     commit_index: int
-    """A hint: the highest index known to be committed when the group was written."""
+    """The highest index known to be committed when the group was written; only a hint."""
     reset: bool = False
-    """The whole log before this group is deleted, and keep_to need not touch its end."""
+    """Whether all earlier log entries are deleted, in which case `keep_to` may lie beyond them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """Invalid data where a group was expected."""
+    """The location and description of invalid data in a segment file."""
 
     offset: int
     what: str
     may_be_torn: bool
-    """False: these bytes are complete, but do not belong here."""
+    """Whether an interrupted write could explain the damage; False for intact but misplaced data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """The content of a segment. `last` is where its last group begins; `end`, `next_group`, `chain`: for the next group."""
+    """The decoded contents of a segment file.
+
+    `last` is the offset of the last group. `end`, `next_group` and `chain` are the offset, sequence number and checksum
+    chain for the next one.
+    """
 
     groups: list[tuple[GroupHeader, list[Entry]]]
     last: int
@@ -108,15 +113,15 @@ class Segment:
     next_group: int
     chain: int
     damage: Damage | None
-    """None: nothing but zeros behind `end`."""
+    """The invalid data after the last valid group, or None if only zeros follow."""
 
 
 class SegmentError(ValueError):
-    """A segment header that this program cannot read; str() says why."""
+    """A segment file's header is invalid or has an unsupported version."""
 
 
 def encode_segment_header(header: SegmentHeader, directory_id: bytes) -> bytes:
-    """The first GROUPS_OFFSET bytes of a segment."""
+    """Encode a segment header, padded to `GROUPS_OFFSET` bytes."""
     fields = _SEGMENT.pack(
         SEGMENT_MAGIC,
         FORMAT_VERSION,
@@ -130,28 +135,28 @@ def encode_segment_header(header: SegmentHeader, directory_id: bytes) -> bytes:
 
 
 def decode_segment_header(data: bytes, directory_id: bytes) -> SegmentHeader:
-    """Raises SegmentError."""
+    """Decode and validate a segment header, raising `SegmentError` if it is invalid."""
     if len(data) < GROUPS_OFFSET:
-        raise SegmentError(f"only {len(data)} bytes, the header alone has {GROUPS_OFFSET}")
+        raise SegmentError(f"the segment is truncated: only {len(data)} bytes, but its header needs {GROUPS_OFFSET}")
     magic, version, owner, number, first_group, first_index, chain = _SEGMENT.unpack_from(data)
     if magic != SEGMENT_MAGIC:
-        raise SegmentError("not a holdfast journal (foreign magic)")
+        raise SegmentError("not a holdfast journal (wrong magic number)")
     if version != FORMAT_VERSION:
         raise SegmentError(
-            f"format version {version}, this program reads {FORMAT_VERSION}; if a newer version of "
-            "holdfast wrote it, start that one"
+            f"unsupported format version {version} (expected {FORMAT_VERSION}); if a newer version of holdfast wrote"
+" this segment, start that version"
         )
     if _CRC.unpack_from(data, _SEGMENT.size)[0] != crc32c(data[: _SEGMENT.size]):
-        raise SegmentError("the header's checksum is wrong")
+        raise SegmentError("the segment header's checksum is wrong")
     if owner != directory_id:
-        raise SegmentError(f"it was written in another data directory ({owner.hex()})")
+        raise SegmentError(f"the segment was written in another data directory (id {owner.hex()})")
     return SegmentHeader(number, first_group, first_index, chain)
 
 
 def encode_group(
     header: GroupHeader, entries: Sequence[Entry], chain: int, directory_id: bytes
 ) -> tuple[bytes, int]:
-    """The bytes of a group, and the crc that the next group contains as its chain."""
+    """Encode a group of log entries, returning its bytes and the checksum that the next group chains to."""
     body_bytes = len(entries) * RECORD_HEADER_BYTES
     for command, _, _ in entries:
         body_bytes += len(command)
@@ -177,7 +182,7 @@ def encode_group(
 
 
 def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> Segment:
-    """Read groups until the data is not the next group. Total: accepts any `data`."""
+    """Decode a segment's groups up to the first invalid one, reporting damage instead of raising."""
     groups: list[tuple[GroupHeader, list[Entry]]] = []
     last = offset = GROUPS_OFFSET
     sequence, chain = header.first_group, header.chain
@@ -197,12 +202,12 @@ def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> S
 
 
 def is_missing_something(data: bytes, offset: int, directory_id: bytes) -> bool:
-    """Whether the invalid group at `offset` is incomplete."""
+    """Return whether the invalid group at `offset` has zeroed parts, as an interrupted write leaves."""
     fields = _header_fields(data, offset, directory_id)
     body_bytes = 0 if fields is None else fields[7]
     written = len(data.rstrip(b"\0"))
     if data[offset] == 0 or written < offset + GROUP_HEADER_BYTES + body_bytes:
-        return True  # its beginning, or its end
+        return True  # the start or the end is missing
     starts = [offset, *range(offset - offset % SECTOR_BYTES + SECTOR_BYTES, written, SECTOR_BYTES)]
     ends = [*starts[1:], written]
     return any(
@@ -211,7 +216,7 @@ def is_missing_something(data: bytes, offset: int, directory_id: bytes) -> bool:
 
 
 def later_group(data: bytes, offset: int, sequence: int, directory_id: bytes) -> int | None:
-    """The offset of a whole group header numbered above `sequence`, anywhere behind `offset`."""
+    """Return the offset of the next valid group header numbered above `sequence`, or None."""
     while (offset := data.find(GROUP_MAGIC, offset)) >= 0:
         fields = _header_fields(data, offset, directory_id)
         if fields is not None and fields[3] > sequence:
@@ -221,7 +226,7 @@ def later_group(data: bytes, offset: int, sequence: int, directory_id: bytes) ->
 
 
 def _header_fields(data: bytes, offset: int, directory_id: bytes) -> tuple[int, ...] | None:
-    """A group header that is whole by itself, with its crc as the last field; or None."""
+    """Return the fields of the group header at `offset`, checksum last, or None if it is invalid."""
     end = offset + _GROUP.size
     if len(data) < end + _CRC.size or not data.startswith(GROUP_MAGIC, offset):
         return None
@@ -234,36 +239,37 @@ def _header_fields(data: bytes, offset: int, directory_id: bytes) -> tuple[int, 
 def _decode_group(
     data: bytes, offset: int, sequence: int, chain: int, directory_id: bytes
 ) -> tuple[GroupHeader, list[Entry], int, int] | Damage:
-    """The group at `offset` with the offset and the chain behind it, or what is wrong with it."""
+    """Decode the group at `offset` into header, entries, end offset and checksum, or return the damage."""
     fields = _header_fields(data, offset, directory_id)
     if fields is None:
-        return Damage(offset, "not a group header, or its checksum is wrong", may_be_torn=True)
+        return Damage(offset, "the header of a record group is missing, or its checksum is wrong", may_be_torn=True)
     _, flags, count, number, first_index, keep_to, commit_index, body_bytes, before, crc = fields
     if number != sequence or before != chain or flags > _FLAG_RESET:
-        what = f"group {number} is not group {sequence}, or not of this history"
+        what = (f"record group {number} is out of sequence (expected group {sequence}) or from another copy of the "
+"journal")
         return Damage(offset, what, may_be_torn=False)
     header = GroupHeader(number, first_index, keep_to, commit_index, bool(flags & _FLAG_RESET))
     position = offset + GROUP_HEADER_BYTES
     end = position + body_bytes
     if end > len(data):
-        return Damage(offset, f"group {number} is longer than the file", may_be_torn=True)
+        return Damage(offset, f"record group {number} extends past the end of the file", may_be_torn=True)
     view = memoryview(data)
     entries: list[Entry] = []
     for index in range(keep_to + 1, keep_to + 1 + count):
         payload = position + RECORD_HEADER_BYTES
         if payload > end:
-            return Damage(position, f"entry {index} is cut short", may_be_torn=True)
+            return Damage(position, f"log entry {index} is truncated", may_be_torn=True)
         expected, length, at, term = _RECORD_WITH_CRC.unpack_from(data, position)
         after = payload + length
         if after > end:
-            return Damage(position, f"entry {index} has a wrong length", may_be_torn=True)
+            return Damage(position, f"log entry {index} has an invalid length", may_be_torn=True)
         crc = crc32c(view[position + _CRC.size : after], crc)
         if crc != expected:
             return Damage(position, f"the checksum of entry {index} is wrong", may_be_torn=True)
         if at != index:
-            return Damage(position, f"entry {at} stands where {index} belongs", may_be_torn=False)
+            return Damage(position, f"found log entry {at} where entry {index} was expected", may_be_torn=False)
         entries.append((data[payload:after], index, term))
         position = after
     if position != end:
-        return Damage(position, f"group {number} is longer than its entries", may_be_torn=False)
+        return Damage(position, f"record group {number} has extra bytes after its entries", may_be_torn=False)
     return header, entries, end, crc

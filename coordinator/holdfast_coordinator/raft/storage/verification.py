@@ -1,10 +1,8 @@
-"""Checks a journal exactly as a start would, and changes nothing on the disk.
+"""Read-only verification of a journal, using the same checks as node startup.
 
-The rule: the journal's own code opens a copy of the files in memory. So a node starts on a journal that this check accepts, and
-refuses one with the same sentence as this check. A torn tail, which a start repairs, is repaired only in the copy. The node may
-be running: what it writes meanwhile may look like a torn tail.
-
-This module does not know what an entry of the host means.
+`Journal` itself opens an in-memory copy of the files, so this check and startup accept the same journals and report the
+same errors. A torn tail is repaired only in the copy. If the node is running, its concurrent writes may look like a
+torn tail.
 """
 
 from __future__ import annotations
@@ -32,8 +30,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What the files of a journal say. `torn_bytes`: of a last group whose sync never returned; a start drops
-    them, and nobody was promised anything about them."""
+    """The contents and metadata of a verified journal.
+
+    `torn_bytes` is the size of an interrupted last write, which was never acknowledged and is discarded at startup.
+    """
 
     cluster: str
     node: str
@@ -50,13 +50,13 @@ class Found:
 
 
 def inspect(path: Path) -> Found:
-    """Read the journal in data directory `path`. Raises JournalError with the sentence of a start."""
+    """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
     try:
         identity = json.loads((path / IDENTITY_NAME).read_bytes())
         cluster, node, directory_id = (str(identity[key]) for key in ("cluster", "node", "id"))
         boots = parse_boots((path / BOOT_NAME).read_bytes())
         if boots is None:
-            raise ValueError(f"{BOOT_NAME} is damaged")
+            raise ValueError("the boot counter file is damaged")
         files = _Copy(path)
     except FileNotFoundError as error:
         raise JournalError(
@@ -66,7 +66,7 @@ def inspect(path: Path) -> Found:
         raise JournalError(f"{path} cannot be read: {error}") from error
     numbers = [name for name in files.names() if _segment_number(name)]
     if not numbers:
-        raise JournalError(f"{path} holds no journal")
+        raise JournalError(f"data directory {path} holds no journal; check the path")
     newest = files.files[numbers[-1]]
     written = len(newest.read(0, newest.size()).rstrip(b"\0"))
     journal = Journal(DataDirectory(files, cluster, node, directory_id, boots))
@@ -88,12 +88,12 @@ def inspect(path: Path) -> Found:
 
 
 class _Copy:
-    """A directory in memory that begins as the journal's files on disk; fulfils `disk.Directory`."""
+    """An in-memory copy of the journal's files that implements `disk.Directory`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.files: dict[str, _CopiedFile] = {}
-        # The vote first: it names the newest segment there was, so a later copy has that one too.
+        # Copy the vote file first: it names the newest segment, which is then certain to be copied too.
         names = sorted((each.name for each in path.iterdir()), key=lambda name: name != VOTE_NAME)
         for name in names:
             if name == VOTE_NAME or _segment_number(name):
@@ -121,7 +121,7 @@ class _Copy:
 
 
 class _CopiedFile:
-    """Fulfils `disk.File`."""
+    """An in-memory copy of one file that implements `disk.File`."""
 
     def __init__(self, name: str, data: bytes) -> None:
         self.name = name

@@ -1,17 +1,14 @@
-"""The term and the vote, in one small file: the two facts that a node must never forget.
+"""Durable storage of a node's current Raft term and vote.
 
-The rule: a state that was acted upon is in BOTH slots, so damage to one slot can never restore an older vote. A write goes: slot
-0, sync, slot 1, sync; only then may the node act upon it.
+The file has two slots. A write updates and syncs slot 0, then slot 1, and only then may the node act on it. Damage to
+one slot therefore cannot bring back an older vote, as it could with alternating slots:
 
-    time 0   (with a single synced copy) slot 0 holds term 6; the vote of term 7 goes to slot 1, synced
+    time 0   slot 0 holds term 6; the vote of term 7 is synced to slot 1 only
     time 1   the candidate counts the vote
-    time 2   slot 1 decays; at the next start only slot 0 is readable, and the node votes in term 7 again
+    time 2   slot 1 is corrupted; after a restart the node reads slot 0 and votes in term 7 again
 
-With two synced copies, if one slot is unreadable at a start, the other one is at least as new as the last state that was acted
-upon: either the write of the unreadable one had not returned (so nobody acted), or it decayed later (so both were equal). If both
-are unreadable, the node does not start, because it must not guess.
-
-This module knows neither elections nor the log.
+If one slot is unreadable at startup, the other is at least as new as any state acted on: either the write had not
+returned, or both slots were equal before the damage. If both are unreadable, the node does not start.
 """
 
 from __future__ import annotations
@@ -30,17 +27,17 @@ if TYPE_CHECKING:
 VOTE_NAME = "vote"
 FORMAT_VERSION = 1
 MAGIC = b"HFVOTE\0\0"
-SLOT_BYTES = 512  # one sector: drives write it whole, though nothing here relies on that
-SLOT_OFFSETS = (0, 4096)  # different pages: one torn page cannot reach both
+SLOT_BYTES = 512  # one sector, although atomic sector writes are not relied on
+SLOT_OFFSETS = (0, 4096)  # separate pages, so that one torn page cannot damage both
 VOTE_BYTES_MAX = 256  # a node's name is far shorter
 
 _SLOT = struct.Struct("<8sIQQQQi")
 _CRC = struct.Struct("<I")
 _NOBODY = -1
 _ADVICE = (
-    "Without it this node could vote twice in one term, so it does not start. Restore the file from a "
-    "copy of this node's disk made after it last ran, or put the node back as a new one with an empty "
-    "data directory"
+    "Without a valid vote file this node could vote twice in one term, so it does not start. Restore the "
+"file from a copy of this node's disk made after it last ran, or replace the node, starting it with an "
+"empty data directory"
 )
 
 
@@ -53,7 +50,7 @@ class _State(NamedTuple):
 
 
 class VoteFile:
-    """The open vote file. `write` is durable when it returns; an OSError from it is final."""
+    """The open file that stores the Raft term and vote; unusable after a failed `write`."""
 
     def __init__(self, file: File, directory_id: bytes) -> None:
         self._file = file
@@ -62,13 +59,18 @@ class VoteFile:
 
     @classmethod
     def create(cls, files: Directory, directory_id: bytes) -> None:
-        """The file of a node that never voted: generation 1, term 0, in both slots."""
+        """Create the vote file of a new node, with term 0 and no vote."""
         slot = _encode(_State(1, 0, None, 0, 0), directory_id)
         replace_file(files, VOTE_NAME, slot.ljust(SLOT_OFFSETS[1], b"\0") + slot)
 
     @classmethod
     def open(cls, files: Directory, directory_id: bytes) -> Self:
-        """Raises JournalError when neither slot can be trusted, OSError when the disk refuses."""
+        """Open and validate the vote file.
+
+        Raises:
+            JournalError: Both slots are unreadable, or they contradict each other.
+            OSError: The file cannot be read or written.
+        """
         file = files.open(VOTE_NAME)
         opened = cls(file, directory_id)
         try:
@@ -80,29 +82,32 @@ class VoteFile:
 
     @property
     def term(self) -> int:
+        """The stored Raft term."""
         return self._state.term
 
     @property
     def vote(self) -> str | None:
+        """The node voted for in the stored term, or None."""
         return self._state.vote
 
     @property
     def segment(self) -> int:
-        """The newest segment of the journal when this was written. It must still exist."""
+        """The newest journal segment's number when the vote was written, used to detect lost segments."""
         return self._state.segment
 
     @property
     def group(self) -> int:
-        """A group of the journal that was on disk by then. It must still exist."""
+        """The number of a record group synced before the vote was written, used to detect lost records."""
         return self._state.group
 
     def write(self, term: int, vote: str | None, *, segment: int, group: int) -> None:
-        """Put a new state into both slots, one after the other, each synced."""
+        """Write the term and vote durably to both of the file's slots, syncing after each."""
         self._state = _State(self._state.generation + 1, term, vote, segment, group)
         for offset in SLOT_OFFSETS:
             self._put(offset)
 
     def close(self) -> None:
+        """Close the vote file."""
         self._file.close()
 
     def _put(self, offset: int) -> None:
@@ -124,14 +129,13 @@ class VoteFile:
             ahead = first.generation - second.generation
             if ahead not in (0, 1) or (ahead == 0 and first != second):
                 raise JournalError(
-                    f"{where}: the slots at offsets {SLOT_OFFSETS[0]} and {SLOT_OFFSETS[1]} hold "
-                    f"generations {first.generation} and {second.generation}, which no crash can leave "
-                    f"behind. {_ADVICE}"
+                    f"{where} is corrupt: the slots at offsets {SLOT_OFFSETS[0]} and {SLOT_OFFSETS[1]} hold generations "
+f"{first.generation} and {second.generation}, which no crash can explain. {_ADVICE}"
                 )
         self._state = first if isinstance(first, _State) else cast("_State", second)
-        # The data may have been read from the page cache only: after a kill it still has to be written, and after a failed sync
-        # it counts as written although it is not. So it is written again. It must be on disk before the other slot is changed,
-        # and both before the node acts upon it.
+        # Rewrite both slots, because the data may exist only in the page cache: still dirty after a kill, or wrongly
+        # marked clean after a failed sync. The slot just read must be durable before the other changes, and both before
+        # the node acts.
         for offset in SLOT_OFFSETS if first == self._state else reversed(SLOT_OFFSETS):
             self._put(offset)
 
@@ -139,7 +143,7 @@ class VoteFile:
 def _encode(state: _State, directory_id: bytes) -> bytes:
     name = b"" if state.vote is None else state.vote.encode()
     if len(name) > VOTE_BYTES_MAX:
-        raise ValueError(f"a node's name may have {VOTE_BYTES_MAX} bytes, this has {len(name)}")
+        raise ValueError(f"the node name has {len(name)} bytes; use at most {VOTE_BYTES_MAX} bytes")
     length = _NOBODY if state.vote is None else len(name)
     numbers = state.generation, state.term, state.segment, state.group, length
     body = _SLOT.pack(MAGIC, FORMAT_VERSION, *numbers) + name
@@ -148,14 +152,14 @@ def _encode(state: _State, directory_id: bytes) -> bytes:
 
 
 def _decode(slot: bytes, directory_id: bytes) -> _State | str:
-    """The state, or a phrase with what is wrong with the slot."""
+    """Decode one slot of the vote file, or return a description of its damage."""
     if len(slot) < SLOT_BYTES:
-        return f"only {len(slot)} of {SLOT_BYTES} bytes"
+        return f"truncated to {len(slot)} of {SLOT_BYTES} bytes"
     magic, version, generation, term, segment, group, length = _SLOT.unpack_from(slot)
     if magic != MAGIC:
-        return "foreign magic"
+        return "wrong magic number"
     if version != FORMAT_VERSION:
-        return f"format version {version}, this program reads {FORMAT_VERSION}"
+        return f"unsupported format version {version} (expected {FORMAT_VERSION})"
     body = slot[: -_CRC.size]
     if _CRC.unpack_from(slot, len(body))[0] != crc32c(body, crc32c(directory_id)):
         return "wrong checksum, or from another data directory"

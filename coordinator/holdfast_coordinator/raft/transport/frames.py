@@ -1,9 +1,9 @@
-"""The bytes of a connection between two nodes: hello, proof, verdict, frame. The form only, without a socket.
+"""The wire format between nodes: handshake messages and authenticated frames.
 
-Rule: received bytes are either understood exactly, or `Rejected` for one of a few fixed reasons. A number must be an integer:
-`true` and `1.0`, which Python treats as 1, are rejected. Nothing is ever unpickled.
+Received bytes either parse exactly or raise `ConnectionRejected` with one of a few fixed reasons. Numbers must be
+integers: `true` and `1.0` are rejected although Python treats them as 1. Nothing is ever unpickled.
 
-Not known here: the order of these, and what a message means (`messages` has the schema of its fields).
+peer_connection.py defines the order of the handshake, and core/messages.py the Raft messages.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MAGIC = b"HFraft2\n"
 NONCE_BYTES = 32
 PROOF_BYTES = 32
 CODE_BYTES = 16
-"""Of each frame's HMAC-SHA256; half of it is as long as a forger could ever need to guess."""
+"""The length of a frame's truncated HMAC-SHA256; 128 bits are enough to prevent forgery."""
 NAME_BYTES_MAX = 255
 INTRODUCTION_BYTES = 1 + ID_BYTES + DIGEST_BYTES
 HELLO_BYTES_MAX = (
@@ -40,16 +40,16 @@ HELLO_BYTES_MAX = (
 )
 KIND_RAFT, KIND_APPLICATION, KIND_VERDICT = 0, 1, 2
 VERDICT_SEQUENCE = 2**64 - 1
-"""The place of a verdict in the stream: before all frames, which are counted from 0."""
+"""The sequence number reserved for the handshake's accept-or-reject frame; later frames count from 0."""
 LENGTH = struct.Struct("<I")
 LENGTH_BYTES = LENGTH.size
 _SEQUENCE = struct.Struct("<Q")
 _KEYS_KNOWN_MAX = 64
-"""Two for each connection."""
+"""The number of cached HMAC keys; each connection uses two."""
 
 
-class Rejected(Exception):  # the connection is closed, and the reason counted
-    """`args[0]` is one of a few fixed reasons."""
+class Rejected(Exception):  # the reasons are metric labels
+    """A peer sent invalid data and its connection must be closed; `args[0]` is a fixed reason."""
 
 
 def hello(
@@ -59,7 +59,7 @@ def hello(
     nonce: bytes,
     introduction: Introduction = Introduction(),  # noqa: B008 - frozen
 ) -> bytes:
-    """The first thing either side says."""
+    """Encode the hello message with which each side opens the handshake."""
     parts = [name.encode() for name in (cluster, sender, receiver)]
     names = b"".join(bytes([len(part)]) + part for part in parts)
     about = bytes([introduction.state]) + introduction.directory + introduction.limits
@@ -67,7 +67,7 @@ def hello(
 
 
 def parse_hello(data: bytes) -> tuple[str, str, str, Introduction]:
-    """(cluster, sender, receiver, introduction). Raises `Rejected`."""
+    """Parse a hello into `(cluster, sender, receiver, introduction)`, or raise `ConnectionRejected`."""
     if not data.startswith(MAGIC):
         raise Rejected("not a peer")
     names, position = [], len(MAGIC)
@@ -89,7 +89,7 @@ def parse_hello(data: bytes) -> tuple[str, str, str, Introduction]:
 
 
 def decode_verdict(body: bytes) -> Verdict:
-    """The first frame of a peer. Raises `Rejected`."""
+    """Decode a peer's decision to accept or reject this node, raising `ConnectionRejected` if malformed."""
     fields = _unpack(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
         raise Rejected("malformed verdict")
@@ -102,13 +102,13 @@ def decode_verdict(body: bytes) -> Verdict:
 
 
 def proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
-    """That the side with this `role` knows the secret, for exactly these two hellos."""
+    """Compute the HMAC over `role` and both hello messages that proves knowledge of the cluster secret."""
     text = b"".join(LENGTH.pack(len(part)) + part for part in (role, dialer, acceptor))
     return hmac.digest(secret, text, "sha256")
 
 
 def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
-    """Length, code, body."""
+    """Encode a frame as its length, its message authentication code and `body`."""
     code = _keyed(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
     packed: bytes = LENGTH.pack(CODE_BYTES + len(body)) + code.digest()[:CODE_BYTES] + body
@@ -116,7 +116,7 @@ def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
 
 
 def open_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
-    """The body of a frame (without its length). Raises `Rejected`."""
+    """Authenticate a frame, given without its length prefix, and return its body or raise `ConnectionRejected`."""
     body = frame[CODE_BYTES:]
     code = _keyed(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
@@ -127,14 +127,17 @@ def open_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
 
 @functools.lru_cache(maxsize=_KEYS_KNOWN_MAX)
 def _keyed(key: bytes) -> Any:
-    """The key is taken in once, and not for each frame: to look the hash up in the library costs more than a small frame does.
-    `hmac.HMAC` is a wrapper of Python around OpenSSL's object, which does the same in a third of the calls."""
+    """Return a cached HMAC object initialized with `key`, to be copied for each frame.
+
+    Initialization costs more than hashing a small frame. The OpenSSL object that `hmac.HMAC` wraps needs a third of the
+    calls.
+    """
     keyed = hmac.new(key, digestmod="sha256")
     return getattr(keyed, "_hmac", None) or keyed
 
 
 def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
-    """(kind, messages or payloads) of an authenticated frame. Raises `Rejected`."""
+    """Decode a frame body into its kind and its messages or payloads, or raise `ConnectionRejected`."""
     fields = _unpack(body)
     if fields is None or len(fields) != 2 or type(fields[1]) is not list:
         raise Rejected("malformed frame")
@@ -151,7 +154,10 @@ def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
 
 
 def _unpack(body: bytes) -> list[Any] | None:
-    """An array that begins with a kind, which is an int: `False == 0` and `1.0 == 1` must not open a door. None: something else."""
+    """Decode a msgpack array that starts with an integer frame kind, or return None.
+
+    The type is checked exactly, because `False == 0` and `1.0 == 1`.
+    """
     try:
         fields = msgpack.unpackb(body, raw=False, strict_map_key=True, max_map_len=0, max_ext_len=0)
     except (ValueError, msgpack.UnpackException, UnicodeDecodeError, RecursionError):
@@ -162,7 +168,7 @@ def _unpack(body: bytes) -> list[Any] | None:
 
 
 def pack_body(kind: int, packed: Sequence[bytes]) -> bytes:
-    """[kind, [message, ...]] out of messages that are packed already."""
+    """Build the frame body `[kind, [message, ...]]` from already encoded messages."""
     packer = msgpack.Packer()
     head: bytes = packer.pack_array_header(2) + packer.pack(kind)
     return b"".join([head, packer.pack_array_header(len(packed)), *packed])

@@ -1,14 +1,11 @@
-"""One connection between two nodes: TCP or TLS, handshake, frames, pings.
+"""One TCP or TLS connection between two nodes, with its handshake, framing and keepalive.
 
-Rules:
-* Until both sides have proved that they know the cluster secret, only a hello of fixed form is parsed. Nothing is ever unpickled.
-* With certificates the connection is TLS, and each end checks that the other's certificate has the name of its node. There is no
-  fallback to plain text.
-* Every frame has a code over its place in the stream and its content, under a key of this connection alone. A replayed, dropped,
-  reordered or altered frame closes the connection.
-* Everything is limited: frames, buffers, the time for a handshake.
-
-Not known here: which connection with a peer is used (`transport`), and what a message means (`messages` has its schema).
+* Until both sides have proved that they know the cluster secret, only a fixed-format hello is parsed.
+* With certificates, the connection uses TLS and each side checks that the other's certificate names its node. There is
+  no plaintext fallback.
+* Each frame carries a MAC over its sequence number and body, under a per-connection key. A replayed, dropped, reordered
+  or altered frame closes the connection.
+* Frame sizes, buffers and handshake time are bounded.
 
 Handshake (all numbers little-endian; H is HMAC-SHA256 under the cluster secret):
 
@@ -17,8 +14,8 @@ Handshake (all numbers little-endian; H is HMAC-SHA256 under the cluster secret)
     dialer   -> acceptor   proof     H("dialer", both hellos)
     each     -> other      verdict   the first frame: whether it accepts the other's data directory (peers)
 
-The proof covers the names and the cluster, so it is valid for this pair, this direction and this connection only. Without TLS
-others can read the content on the way, but not change it.
+The proof covers both names and the cluster, so it is valid only for this pair, direction and connection. Without TLS,
+traffic can be read in transit but not modified.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 import msgpack
 
 from holdfast.protocol.wrong_port import looks_like_http, refusal
-from holdfast_coordinator.raft.core.messages import Message, decode_ordinary
+from holdfast_coordinator.raft.core.messages import Message
 from holdfast_coordinator.raft.membership.peers import ACCEPTED, Introduction, Verdict
 from holdfast_coordinator.raft.transport.frames import (
     HELLO_BYTES_MAX,
@@ -66,25 +63,25 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.certificates import Certificates
 
 HANDSHAKE_SECONDS = 2.0
-"""A peer on the same network needs milliseconds; a stranger gets no longer than this."""
+"""The timeout for the handshake, which takes a real peer only milliseconds."""
 PING_SECONDS = 0.5
-"""An empty frame is sent when a connection has been silent for this long."""
+"""The idle time after which an empty frame is sent as a keepalive."""
 SILENCE_SECONDS = 3.0
-"""A peer that sends nothing for this long, not even pings, is taken for gone."""
+"""The time without any data from a peer after which its connection is closed."""
 FRAME_TARGET_BYTES = 512 * 1024
-"""Messages are packed together up to about this size, and then into the next frame."""
+"""The approximate size up to which messages are batched into one frame."""
 SEND_BUFFER_HIGH_BYTES = 8 * 2**20
-"""From here on nothing is replicated to the peer, and no application message is accepted for it."""
+"""The send buffer size at which replication and application messages to a peer are paused."""
 SEND_BUFFER_MAX_BYTES = 64 * 2**20
-"""A peer that lets this much pile up is cut off; it starts again with an empty buffer."""
+"""The send buffer size at which a peer that is not reading is disconnected."""
 
 
 @dataclass(slots=True)
 class TransportStats:
-    """Counters since the start."""
+    """Peer connection and traffic counters since the node started."""
 
     rejected: Counter[str] = field(default_factory=Counter)
-    """Connections closed because of what the peer sent, by reason."""
+    """The number of rejected peer connections, by reason."""
     connections: int = 0
     frames_in: int = 0
     frames_out: int = 0
@@ -93,30 +90,42 @@ class TransportStats:
 
 
 class NetworkListener(Protocol):
-    """Who gets what peers send. Called from the event loop; must not raise."""
+    """The receiver of peer messages and connection events; runs on the event loop and must not raise."""
 
-    def on_connected(self, peer: str) -> None: ...
-    def on_disconnected(self, peer: str) -> None: ...
-    def on_messages(self, peer: str, messages: Sequence[Message]) -> None: ...
-    def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None: ...
-    def on_full(self, peer: str) -> None: ...
-    def on_room(self, peer: str) -> None: ...
+    def on_connected(self, peer: str) -> None: 
+        """Handle a newly authenticated connection to `peer`."""
+    def on_disconnected(self, peer: str) -> None: 
+        """Handle the loss of the connection to `peer`."""
+    def on_messages(self, peer: str, messages: Sequence[Message]) -> None: 
+        """Handle Raft messages from `peer`."""
+    def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None: 
+        """Handle application messages from `peer`."""
+    def on_full(self, peer: str) -> None: 
+        """Pause sending to `peer`, whose send buffer is full."""
+    def on_room(self, peer: str) -> None: 
+        """Resume sending to `peer`, whose send buffer has drained."""
 
 
 class Gate(Protocol):
-    """Who decides whether a peer that knows the secret is the one that the cluster knows. Must not raise."""
+    """The policy that decides whether an authenticated peer is a valid cluster member; must not raise."""
 
-    def introduce(self) -> Introduction: ...
-    def judge(self, peer: str, theirs: Introduction) -> Verdict: ...
+    def introduce(self) -> Introduction: 
+        """Return this node's data directory id, limits digest and membership state for the handshake."""
+    def judge(self, peer: str, theirs: Introduction) -> Verdict: 
+        """Decide whether to accept `peer`, given the identity in its handshake."""
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
-        """Both accept each other, and nothing has been said yet. False: close the connection."""
+        """Record that this node and `peer` accepted each other, returning False to close the connection.
 
-    def refused_by(self, peer: str, code: str) -> None: ...
+        Called before any message is exchanged.
+        """
+
+    def refused_by(self, peer: str, code: str) -> None: 
+        """Handle the rejection of this node by `peer` for the reason `code`."""
 
 
 @dataclass(frozen=True)
 class TransportConfig:
-    """Who this node is, where everybody listens, and what they share."""
+    """The peer transport's settings: node identity, member addresses, cluster secret and entry size limit."""
 
     cluster: str
     node: str
@@ -126,13 +135,16 @@ class TransportConfig:
 
     @cached_property
     def frame_bytes_max(self) -> int:
-        """An append holds less than three entries' worth (see `library`), and a frame is closed
-        once it has reached its target."""
+        """The size of the largest frame that a peer may send.
+
+        An append is smaller than three maximum-size entries (core/pysyncobj_adapter.py), and a frame ends once it
+        reaches its target size.
+        """
         return FRAME_TARGET_BYTES + 4 * self.entry_bytes_max + 2**20
 
 
 class ConnectionOwner(Protocol):
-    """What a connection asks of the network that it belongs to."""
+    """The interface through which a peer connection calls the network that owns it."""
 
     config: TransportConfig
     certificates: Certificates | None
@@ -140,27 +152,33 @@ class ConnectionOwner(Protocol):
     receiver: NetworkListener
     stats: TransportStats
 
-    def admit(self, connection: PeerConnection) -> bool: ...
-    def established(self, connection: PeerConnection) -> None: ...
-    def lost(self, connection: PeerConnection) -> None: ...
-    def hello_to(self, peer: str) -> bytes: ...
-    def check_hello(self, data: bytes) -> tuple[str, Introduction]: ...
+    def admit(self, connection: PeerConnection) -> bool: 
+        """Register a new unauthenticated connection, returning False if it was closed instead."""
+    def established(self, connection: PeerConnection) -> None: 
+        """Activate a connection that has completed its handshake."""
+    def lost(self, connection: PeerConnection) -> None: 
+        """Unregister a closed connection."""
+    def hello_to(self, peer: str) -> bytes: 
+        """Build a handshake hello for `peer` with a fresh nonce."""
+    def check_hello(self, data: bytes) -> tuple[str, Introduction]: 
+        """Validate a hello and return its sender and introduction, or raise `ConnectionRejected`."""
     def note_rejected(
         self, reason: str, peer: str | None, address: object, detail: str
-    ) -> None: ...
+    ) -> None: 
+        """Record why a connection was rejected."""
 
 
 class PeerConnection(asyncio.Protocol):
-    """One TCP connection, from the hello to its end."""
+    """The asyncio protocol for one connection to another node."""
 
     def __init__(self, network: ConnectionOwner, dialed: str | None) -> None:
         self.peer = dialed
         self.ready = False
-        """Both sides have proved the secret, and accept each other."""
+        """Whether the handshake is complete: both sides are authenticated and have accepted each other."""
         self.was_refused = False
         self.closed = asyncio.Event()
         self.ended = ""
-        """Why, once it has: for the log."""
+        """The reason the connection closed, for logging; empty while it is open."""
         self._network = network
         self.dialed = dialed is not None
         self._buffer = bytearray()
@@ -168,9 +186,9 @@ class PeerConnection(asyncio.Protocol):
         self._tls: TlsPipe | None = None
         self._is_leaving = False
         self._is_over = True
-        """Not open yet, or closed by this side: nothing is delivered or sent."""
+        """Whether sending and delivery are disabled, because the connection is not yet open or was closed."""
         self._is_full = False
-        """The send buffer has reached its limit, and does not have room yet."""
+        """Whether the send buffer has reached its high-water mark and not yet drained."""
         self._own_hello = b""
         self._hellos = (b"", b"")
         self._keys = (b"", b"")
@@ -180,10 +198,11 @@ class PeerConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._spoke_at = self._heard_at = self._checked_at = 0.0
         self._now: Callable[[], float] = lambda: 0.0
-        """The loop's time. To ask for the running loop is a system call."""
+        """The event loop's clock, cached because looking up the running loop makes a system call."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast("asyncio.Transport", transport)  # uvloop's are not of that class
+        """Start the handshake timer and, on an outgoing connection, begin the handshake."""
+        transport = cast("asyncio.Transport", transport)  # uvloop's do not inherit from it
         self._transport, self._is_over = transport, False
         transport.set_write_buffer_limits(high=SEND_BUFFER_HIGH_BYTES)
         loop = asyncio.get_running_loop()
@@ -201,27 +220,30 @@ class PeerConnection(asyncio.Protocol):
             self._greet()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Record why the connection closed and notify the network."""
         if self.dialed and self._tls is not None and not self._tls.is_open and not self._is_over:
             self.was_refused = True
             self._count(BROKEN_OFF)
-        self.ended = self.ended or str(exc or "the other end closed it")
+        self.ended = self.ended or str(exc or "the peer closed the connection")
         self.close()
         self._network.lost(self)
         self.closed.set()
 
     def pause_writing(self) -> None:
+        """Notify the listener that the send buffer is full."""
         self._is_full = True
         if self.ready:
             self._network.receiver.on_full(self.peer or "")
 
     def resume_writing(self) -> None:
+        """Notify the listener that the send buffer has drained."""
         self._is_full = False
         if self.ready:
             self._network.receiver.on_room(self.peer or "")
 
     def close(self) -> None:
-        """From now on it neither delivers nor sends."""
-        self.ended = self.ended or "this node closed it"
+        """Abort the connection, so that nothing more is sent or delivered."""
+        self.ended = self.ended or "this node closed the connection"
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -231,7 +253,7 @@ class PeerConnection(asyncio.Protocol):
         self._buffer.clear()
 
     def reject(self, reason: str) -> None:
-        """Close, and count why."""
+        """Close the connection and count it as rejected for `reason`."""
         self.ended = reason
         self._count(reason)
         self.close()
@@ -247,22 +269,25 @@ class PeerConnection(asyncio.Protocol):
             self.reject("handshake timeout")
 
     def _leave(self) -> None:
-        """Close, after the other side has read why. It closes then; if not, the time for the handshake ends it."""
+        """Half-close the connection so that the peer can still read why it was rejected.
+
+        If the peer does not then close its side, the handshake timeout does.
+        """
         self._is_leaving = self._is_over = True
         self.was_refused = True
         self._buffer.clear()
         if self._transport is not None:
-            # Not aborted, nor closed at once: what the other side still sends would turn it into a reset, and eat the reason.
-            with contextlib.suppress(OSError):  # it is gone already
+            # After a full close, further data from the peer would cause a reset that discards the reason.
+            with contextlib.suppress(OSError):  # already disconnected
                 self._transport.write_eof()
 
     @property
     def unsent_bytes(self) -> int:
-        """What waits in the send buffer."""
+        """The number of bytes waiting in the send buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def send_body(self, body: bytes) -> None:
-        """One frame. A peer that does not read is cut off before its buffer grows for ever."""
+        """Send `body` as one frame, or disconnect the peer if its send buffer has overflowed."""
         if self._is_over or self._transport is None:
             return
         if self._is_full and self.unsent_bytes > SEND_BUFFER_MAX_BYTES:
@@ -273,10 +298,7 @@ class PeerConnection(asyncio.Protocol):
         stats = self._network.stats
         stats.frames_out += 1
         stats.bytes_out += len(frame)
-        if self._tls is None:
-            self._transport.write(frame)
-        else:
-            self._write(frame)
+        self._write(frame)
 
     def _write(self, data: bytes) -> None:
         if self._is_over or self._transport is None:
@@ -287,15 +309,16 @@ class PeerConnection(asyncio.Protocol):
         self._transport.write(data)
 
     def data_received(self, data: bytes) -> None:
+        """Decrypt and process received bytes, closing the connection if they are invalid."""
         if self._is_over:
-            return  # what the loop had read already is not kept
+            return  # discard data that the loop read before the close
         self._heard_at = self._now()
         size = len(data) - LENGTH_BYTES
         try:
             if self._tls is None:
                 is_alone = self.ready and size >= 0 and not self._buffer
                 if is_alone and LENGTH.unpack_from(data)[0] == size:
-                    self._on_frame(data[LENGTH_BYTES:])  # nearly always one arrives, whole
+                    self._on_frame(data[LENGTH_BYTES:])  # usually exactly one frame arrives
                 else:
                     self._take_in(data)
             else:
@@ -324,7 +347,7 @@ class PeerConnection(asyncio.Protocol):
         self._flush_tls()
 
     def _flush_tls(self) -> None:
-        """What TLS itself has to say: its handshake, its alerts, its new keys."""
+        """Send pending TLS protocol data: handshake messages, alerts and key updates."""
         waiting = b"" if self._tls is None else self._tls.take()
         if not waiting or self._transport is None:
             return
@@ -333,7 +356,7 @@ class PeerConnection(asyncio.Protocol):
         self._transport.write(waiting)
 
     def _take_in(self, data: bytes) -> None:
-        """Cut into frames. Raises `Rejected`."""
+        """Split received bytes into frames and handle each, raising `ConnectionRejected` for an invalid one."""
         kept = self._buffer
         if kept:
             kept += data
@@ -366,7 +389,7 @@ class PeerConnection(asyncio.Protocol):
             kept += received[position:]
 
     def _on_frame(self, frame: bytes) -> None:
-        """Of a connection that is ready."""
+        """Authenticate a frame on an established connection and deliver its messages."""
         network, sequences = self._network, self._sequences
         body = open_frame(self._keys[1], sequences[1], frame)
         sequences[1] += 1
@@ -375,34 +398,25 @@ class PeerConnection(asyncio.Protocol):
         stats.bytes_in += len(frame)
         if not body:
             return  # a ping
-        messages = decode_ordinary(body, network.config.entry_bytes_max)
-        if messages is None:
-            self._on_extraordinary(body)
-        else:
-            network.receiver.on_messages(self.peer or "", messages)
-
-    def _show_the_way(self) -> None:
-        """Somebody asks for a lock here, with the wrong address."""
-        self._write(refusal("the other nodes"))
-        self._count("HTTP")
-        self._leave()
-
-    def _on_first_frames(self, frame: bytes) -> None:
-        """Until the connection is ready: the handshake, and then the peer's verdict."""
-        if self._keyed:
-            body = open_frame(self._keys[1], VERDICT_SEQUENCE, frame)
-            self._on_verdict(decode_verdict(body))
-        else:
-            self._on_handshake(frame)
-
-    def _on_extraordinary(self, body: bytes) -> None:
-        """Whatever is neither an append nor an acknowledgement."""
-        network = self._network
         kind, items = decode_body(body, network.config.entry_bytes_max)
         if kind == KIND_RAFT:
             network.receiver.on_messages(self.peer or "", items)
         else:
             network.receiver.on_payloads(self.peer or "", items)
+
+    def _show_the_way(self) -> None:
+        """Send a wrong-port error to an HTTP client that connected to the Raft port."""
+        self._write(refusal("the other nodes"))
+        self._count("HTTP")
+        self._leave()
+
+    def _on_first_frames(self, frame: bytes) -> None:
+        """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
+        if self._keyed:
+            body = open_frame(self._keys[1], VERDICT_SEQUENCE, frame)
+            self._on_verdict(decode_verdict(body))
+        else:
+            self._on_handshake(frame)
 
     def _on_handshake(self, frame: bytes) -> None:
         if self.dialed:
@@ -429,7 +443,7 @@ class PeerConnection(asyncio.Protocol):
     def _finish_as_dialer(self, frame: bytes) -> None:
         answer, given = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
         self._hellos = (self._own_hello, answer)
-        # The proof first: what does not come from a holder of the secret is not even parsed.
+        # Check the proof first, so that unauthenticated data is never parsed.
         expected = proof(self._network.config.secret, b"acceptor", *self._hellos)
         if not hmac.compare_digest(given, expected):
             raise Rejected("wrong secret")
@@ -441,7 +455,7 @@ class PeerConnection(asyncio.Protocol):
         self._become_ready()
 
     def _greet(self) -> None:
-        """A dialer's first word."""
+        """Send the hello that starts the handshake on an outgoing connection."""
         self._own_hello = self._network.hello_to(self.peer or "")
         self._write_handshake(self._own_hello)
 
@@ -481,7 +495,7 @@ class PeerConnection(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._checked_at > 2 * PING_SECONDS:
-            # This process was stopped for a while; what the peer sent meanwhile is still unread.
+            # This process was paused, so the peer's data may still be unread.
             self._heard_at = now
         self._checked_at = now
         if now - self._heard_at > SILENCE_SECONDS:

@@ -1,13 +1,12 @@
-"""The connections of one node with its peers: listen, dial, and keep one connection for each pair of nodes.
+"""A node's peer network, which listens, dials and keeps one connection to each peer.
 
-Rules:
 * The node with the lower name dials, so the two never race.
-* The newest connection wins: the older one is closed, and delivers nothing from that moment (D4).
-* Connections that have not proved the cluster secret yet are bounded in number.
-* With whom there may be connections changes while the node runs (`meet`). The gate tells a node that it does not belong, once that
-  has proved the secret.
+* A new connection replaces the older one, which delivers nothing more (D4 in docs/internals/engine.md).
+* The number of unauthenticated connections is bounded.
+* The set of peers can change at run time (`set_members`). A non-member learns that it is rejected only after proving
+  that it knows the secret.
 
-Not known here: handshake and frames (`peer_connection`), and what a message means.
+The handshake and framing are in peer_connection.py.
 """
 
 from __future__ import annotations
@@ -51,32 +50,38 @@ log = logging.getLogger("holdfast_coordinator.raft.transport")
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 STRANGERS_MAX = 64
-"""Connections from outside that have not proved the secret yet. A peer needs milliseconds for it, so beyond this number the oldest
-is closed: silent connections cannot keep a peer out."""
+"""The maximum number of incoming connections that have not yet authenticated.
+
+Beyond it the oldest is closed. A peer authenticates in milliseconds, so idle connections cannot lock it out.
+"""
 DIAL_SECONDS = 2.0
 REDIAL_SECONDS = (0.05, 0.25)
-"""Between attempts, random, so that nodes that start together do not dial in step."""
+"""The range of the random delay between connection attempts, which keeps nodes from dialing in step."""
 REFUSED_REDIAL_SECONDS = (0.5, 1.0)
-"""After a refusal, which only an operator can change."""
+"""The range of the longer reconnect delay after a rejection, which only an operator can resolve."""
 
 
 class OpenGate:
-    """Accepts everybody who knows the secret."""
+    """The default peer policy, which accepts every peer that knows the cluster secret."""
 
     def introduce(self) -> Introduction:
+        """Return an empty identity for the handshake."""
         return Introduction()
 
     def judge(self, peer: str, theirs: Introduction) -> Verdict:
+        """Accept the peer unconditionally."""
         return Verdict()
 
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
+        """Keep the connection open without recording the peer."""
         return True
 
-    def refused_by(self, peer: str, code: str) -> None: ...
+    def refused_by(self, peer: str, code: str) -> None: 
+        """Ignore a peer's rejection of this node."""
 
 
 class Network:
-    """All connections of one node."""
+    """The manager of one node's connections to its peers."""
 
     def __init__(
         self,
@@ -88,7 +93,7 @@ class Network:
         gate: Gate | None = None,
         certificates: Certificates | None = None,
     ) -> None:
-        """`certificates`: every connection is TLS; without them, none is."""
+        """Create the network, which uses TLS on every connection if `certificates` are given."""
         self.config = config
         self.certificates = certificates
         self.gate: Gate = gate if gate is not None else OpenGate()
@@ -101,21 +106,21 @@ class Network:
         self._addresses = dict(config.members)
         self._live: dict[str, PeerConnection] = {}
         self._strangers: dict[PeerConnection, None] = {}
-        """In the order in which they came."""
+        """The connections that have not completed the handshake, oldest first."""
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopped = False
         self._last_message: Message | None = None
-        """What was sent last, alone in its frame; a leader mostly sends the same append to all, one after the other."""
+        """The last message sent alone, whose encoding is reused when the leader sends it to the next peer."""
         self._last_body = b""
 
     @property
     def connected(self) -> frozenset[str]:
-        """The peers with a live connection."""
+        """The names of the currently connected peers."""
         return frozenset(self._live)
 
     async def start(self) -> None:
-        """Listen and dial. Raises `OSError` if the address cannot be used."""
+        """Start listening and dialing peers, raising `OSError` if the address cannot be bound."""
         host, port = self.config.members[self.config.node]
         self._server = await asyncio.get_running_loop().create_server(
             lambda: PeerConnection(self, None), host, port, reuse_address=True
@@ -123,7 +128,7 @@ class Network:
         self._dial()
 
     def _dial(self) -> None:
-        """One task for each peer that this node dials."""
+        """Start and cancel dialer tasks to match the current set of peers."""
         for peer in self._dialers.keys() - self._addresses.keys():
             self._dialers.pop(peer).cancel()
         loop = asyncio.get_running_loop()
@@ -133,7 +138,7 @@ class Network:
                 self._dialers[peer] = task
 
     async def stop(self) -> None:
-        """Close everything; no callback comes after this."""
+        """Close the listening socket and all connections; no callback runs afterwards."""
         self._stopped = True
         if self._server is not None:
             self._server.close()
@@ -152,24 +157,24 @@ class Network:
             await self._server.wait_closed()
 
     def move(self, peer: str, address: tuple[str, int]) -> None:
-        """The peer is dialed at this address from now on. Who it is, is not a matter of where it is: it proves that anew."""
+        """Set the address at which `peer` is dialed; the handshake still verifies its identity."""
         self._addresses[peer] = address
 
     def meet(self, addresses: Mapping[str, tuple[str, int]]) -> None:
-        """From now on there may be connections with these. What is open stays so, until somebody closes it."""
+        """Replace the set of peers and their addresses, leaving existing connections open."""
         own = self.config.node
         self._addresses = {**addresses, own: self._addresses[own]}
         if self._server is not None and not self._stopped:
             self._dial()
 
     def silence(self) -> None:
-        """Close every connection and accept none; `stop` still has to be called."""
+        """Close all connections and refuse new ones; `stop` must still be called."""
         self._stopped = True
         for connection in [*self._live.values(), *self._strangers]:
             connection.close()
 
     def send_messages(self, peer: str, messages: Sequence[Message]) -> None:
-        """Raft messages, in order. Without a connection they are dropped, as the network may."""
+        """Send Raft messages to `peer` in order, dropping them if it is not connected."""
         connection = self._live.get(peer)
         if connection is None:
             return
@@ -193,26 +198,29 @@ class Network:
             connection.send_body(pack_body(KIND_RAFT, packed))
 
     def send_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
-        """Application messages, in order, in one frame."""
+        """Send application messages to `peer` in one frame, dropping them if it is not connected."""
         connection = self._live.get(peer)
         if connection is not None and payloads:
             connection.send_body(msgpack.packb([KIND_APPLICATION, list(payloads)]))
 
     def unsent_bytes(self, peer: str) -> int:
-        """What waits in the peer's send buffer."""
+        """Return the number of bytes waiting in the send buffer for `peer`."""
         connection = self._live.get(peer)
         return 0 if connection is None else connection.unsent_bytes
 
-    # What connections tell.
+    # The `ConnectionOwner` interface.
 
     def hello_to(self, peer: str) -> bytes:
-        """A fresh hello."""
+        """Build a handshake hello for `peer` with a fresh nonce."""
         nonce = self._new_nonce(NONCE_BYTES)
         return hello(self.config.cluster, self.config.node, peer, nonce, self.gate.introduce())
 
     def check_hello(self, data: bytes) -> tuple[str, Introduction]:
-        """The peer that a hello is from, if it is meant for us, and what it says of itself. Raises
-        `Rejected`."""
+        """Verify that a hello is addressed to this node, and return its sender and introduction.
+
+        Raises:
+            ConnectionRejected: The hello is malformed, or names the wrong cluster or node.
+        """
         cluster, sender, receiver, introduction = parse_hello(data)
         if cluster != self.config.cluster:
             raise Rejected("another cluster")
@@ -222,13 +230,16 @@ class Network:
         return sender, introduction
 
     def disconnect(self, peer: str) -> None:
-        """Close the connection with a peer; it will have to introduce itself again."""
+        """Close the connection to `peer`, forcing a new handshake."""
         connection = self._live.get(peer)
         if connection is not None:
             connection.close()
 
     def admit(self, connection: PeerConnection) -> bool:
-        """A new connection that has proved nothing yet. Those that this node dials are few, and do not count."""
+        """Register a new unauthenticated connection, returning False if the network has stopped.
+
+        Outgoing connections are few, and do not count towards `UNAUTHENTICATED_MAX`.
+        """
         if self._stopped:
             connection.close()
             return False
@@ -241,13 +252,13 @@ class Network:
         return True
 
     def note_rejected(self, reason: str, peer: str | None, address: object, detail: str) -> None:
-        """A connection is closed because of what its other end sent."""
-        at = str(address[0]) if isinstance(address, tuple) else "an address unknown"
+        """Count a rejected connection, and log it if an operator can fix the cause."""
+        at = str(address[0]) if isinstance(address, tuple) else "an unknown address"
         now = asyncio.get_running_loop().time()
         self._rejections.add(reason, peer=peer, at=at, detail=detail, now=now)
 
     def established(self, connection: PeerConnection) -> None:
-        """Both sides have proved the secret: this is now the one connection with the peer."""
+        """Activate an authenticated connection, replacing any older one to the same peer."""
         peer = connection.peer or ""
         self._strangers.pop(connection, None)
         older = self._live.pop(peer, None)
@@ -261,7 +272,7 @@ class Network:
         self.receiver.on_connected(peer)
 
     def lost(self, connection: PeerConnection) -> None:
-        """The socket is gone."""
+        """Unregister a closed connection, and notify the listener if it was the peer's active one."""
         self._strangers.pop(connection, None)
         peer = connection.peer or ""
         if self._live.get(peer) is connection:
@@ -278,7 +289,7 @@ class Network:
                     _, connection = await loop.create_connection(
                         lambda: PeerConnection(self, peer), host, port
                     )
-            except OSError:  # includes the timeout; the peer is simply not there yet
+            except OSError:  # includes the timeout; the peer is not reachable yet
                 connection = None
             pause = REDIAL_SECONDS
             if connection is not None:

@@ -1,7 +1,7 @@
-"""The reasons for which connections were closed: each is counted, and logged if the operator can do something about it.
+"""Counting and rate-limited logging of rejected peer connections.
 
-Rule: a reason is one of a few fixed words, so that the counter stays small. A rejected node tries again many times a second. The
-log has one line for it, and another one after an hour, or after the peer was connected in between.
+Reasons come from a small fixed set, which bounds the counter. A rejected node retries many times a second, so its
+rejection is logged again only after an hour or after it has connected successfully.
 """
 
 from __future__ import annotations
@@ -13,44 +13,51 @@ from typing import Final
 from holdfast_coordinator.raft.transport import tls
 
 TOLD_AGAIN_SECONDS: Final = 3600.0
-"""So that it is also found by those who read only the latest log."""
+"""The interval at which a recurring rejection is logged again, so that it appears in recent logs."""
 
 BROKEN_OFF = "TLS broken off"
 
-_FILES = "look at `raft_tls` of both nodes"
-_CA = f"it is not signed by the CA of this node; {_FILES}"
+_FILES = "check `raft_tls` on both nodes"
+_CA = f"the peer's certificate is not signed by the CA of this node; {_FILES}"
 
 ADVICE: Final = {
-    "wrong secret": "it has another cluster secret",
-    "another cluster": "it belongs to a cluster of another name, or of another incarnation",
-    tls.NO_TLS: "it speaks without TLS; give `raft_tls` to all nodes or to none",
-    tls.UNEXPECTED_TLS: "it speaks TLS; give `raft_tls` to all nodes or to none",
-    BROKEN_OFF: f"it ended the connection while TLS began; its log may say why, or it has no `raft_tls`; {_FILES}",
-    tls.NO_CERTIFICATE: "it shows no certificate",
-    tls.OWN_CERTIFICATE_REFUSED: f"it refuses the certificate of this node; {_FILES}",
-    tls.ANOTHER_NODES_CERTIFICATE: "its certificate does not name it: its subjectAltName must hold DNS:<name of the node>",
-    tls.TLS_FAILED: "TLS between the two fails",
+    "wrong secret": "the peer has another cluster secret; configure the same secret on all nodes",
+    "another cluster": "the peer's cluster has a different name or incarnation (restore count); check its configuration",
+    tls.NO_TLS: "the peer does not use TLS; set `raft_tls` on all nodes or on none",
+    tls.UNEXPECTED_TLS: "the peer uses TLS and this node does not; set `raft_tls` on all nodes or on none",
+    BROKEN_OFF: ("the peer disconnected during the TLS handshake, perhaps because it has no `raft_tls`; read its log and"
+f" {_FILES}"),
+    tls.NO_CERTIFICATE: f"the peer presented no certificate; {_FILES}",
+    tls.OWN_CERTIFICATE_REFUSED: f"the peer refuses the certificate of this node; {_FILES}",
+    tls.ANOTHER_NODES_CERTIFICATE: "the peer's certificate is for another name; its subjectAltName must hold DNS:<name of the node>",
+    tls.TLS_FAILED: f"a TLS protocol error occurred; {_FILES}",
     "certificate of an unknown CA": _CA,
-    "certificate expired": "its certificate has expired, by the clock of this machine",
-    "certificate not yet valid": "its certificate is not valid yet, by the clock of this machine",
-    "certificate refused": f"its certificate is not good for this; {_FILES}",
+    "certificate expired": "the peer's certificate has expired; renew it, or correct this machine's clock",
+    "certificate not yet valid": "the peer's certificate is not valid yet; check its dates and this machine's clock",
+    "certificate refused": f"the peer's certificate failed verification; {_FILES}",
 }
-"""The reasons that are told. The others are counted only: noise of a network, or what the peer book tells (`engine`)."""
+"""The operator advice for each rejection reason that is logged.
+
+Other reasons are only counted: they are network noise, or membership rejections that are logged elsewhere.
+"""
 
 log = logging.getLogger("holdfast_coordinator.raft.rejections")
 
 
 class Rejections:
-    """Of one node."""
+    """The counter and rate-limited log of a node's rejected peer connections."""
 
     def __init__(self, node: str) -> None:
         self.counts: Counter[str] = Counter()
         self._node = node
         self._told_at: dict[tuple[str, str], float] = {}
-        """By (peer, reason); both are few: a stranger has no name here."""
+        """When each `(peer, reason)` was last logged; unidentified peers share one key, which bounds the size."""
 
     def add(self, reason: str, *, peer: str | None, at: str, detail: str, now: float) -> None:
-        """`peer`: whom we dialed, or whose name the other side gives; `at`: its address; `now`: seconds of any clock."""
+        """Count a rejected connection, and log it with advice unless it was logged recently.
+
+        `peer` is the dialed or claimed node name, `at` its address, and `now` a monotonic time in seconds.
+        """
         self.counts[reason] += 1
         advice = ADVICE.get(reason)
         before = self._told_at.get((peer or "", reason))
@@ -64,6 +71,6 @@ class Rejections:
         )
 
     def forget(self, peer: str) -> None:
-        """It is connected, so the next rejection is logged again."""
+        """Reset log suppression for a peer that has connected, so that its next rejection is logged."""
         for key in [key for key in self._told_at if key[0] == peer]:
             del self._told_at[key]

@@ -1,9 +1,8 @@
-"""TLS without a socket: bytes of the network in, plain data out, and the reverse.
+"""TLS encryption and decryption for peer connections, on memory buffers instead of sockets.
 
-Rule: no data passes before the peer has shown a certificate that this node's CA has signed. If OpenSSL refuses the connection, it
-ends for one of the few fixed reasons below, with an alert for the peer.
-
-Not known here: sockets, and which name has to be in the certificate (`transport` checks `names`).
+No data passes until the peer has presented a certificate signed by this node's CA. An OpenSSL failure ends the
+connection with one of the fixed reasons below and an alert for the peer. peer_connection.py checks the names in the
+certificate.
 """
 
 from __future__ import annotations
@@ -19,17 +18,20 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.certificates import Contexts
 
 HANDSHAKE_BYTES_MAX: Final = 512 * 1024
-"""What a stranger may send before TLS is established. OpenSSL takes a chain of 100 KiB; event loops read 256 KiB at once."""
+"""The maximum number of bytes accepted before the TLS handshake completes.
+
+OpenSSL accepts a certificate chain of 100 KiB, and event loops read 256 KiB at once.
+"""
 
 READ_BYTES: Final = 64 * 1024
-"""Taken out at once; a record holds 16 KiB."""
+"""The number of decrypted bytes requested per read; a TLS record holds 16 KiB."""
 
 NO_TLS_ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x46"
-"""Fatal, protocol_version: what OpenSSL does not send to a peer that does not speak TLS."""
+"""A fatal `protocol_version` TLS alert for plaintext peers, to which OpenSSL itself sends nothing."""
 
 _HANDSHAKE_RECORD = 0x16
 _RECORDS = frozenset({0x15, _HANDSHAKE_RECORD})
-"""First byte of an alert, or of the first message of a handshake. Then comes the version's major number, 3."""
+"""The possible first bytes of a TLS stream: the alert and handshake record types."""
 
 NO_TLS = "no TLS"
 UNEXPECTED_TLS = "unexpected TLS"
@@ -40,7 +42,7 @@ TLS_FAILED = "TLS failed"
 
 
 class TlsError(Exception):
-    """The connection is over. `reason` is one of a few fixed ones; `detail` is OpenSSL's word for it."""
+    """A fatal TLS failure, with a fixed `reason` and OpenSSL's description as `detail`."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(reason)
@@ -49,16 +51,25 @@ class TlsError(Exception):
 
 
 def looks_like_tls(head: bytes) -> bool:
-    """Whether the first bytes of a connection are those of TLS. As the length of a hello they would be far over the limit."""
+    """Return whether a connection's first bytes are a TLS record header.
+
+    Read as the length of a hello, these bytes would far exceed the limit, so the two cannot be confused.
+    """
     return len(head) >= 3 and head[0] in _RECORDS and head[1] == 3 and head[2] in (1, 2, 3, 4)
 
 
 class TlsPipe:
-    """One end of one connection. After each call, what `take` gives has to be written to the socket."""
+    """One end of a TLS connection, operating on memory buffers.
+
+    After each call, write the result of `drain_outgoing` to the socket.
+    """
 
     def __init__(self, contexts: Contexts, *, dials: bool) -> None:
         self.is_open = False
-        """The handshake is done: the peer's certificate is good. (Whether ours is, a dialer learns later.)"""
+        """Whether the TLS handshake is complete and the peer's certificate is verified.
+
+        A dialer learns only later whether its own certificate was accepted.
+        """
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = contexts.dialer if dials else contexts.acceptor
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not dials)
@@ -66,19 +77,19 @@ class TlsPipe:
 
     @property
     def names(self) -> frozenset[str]:
-        """What the peer's certificate says who it is, in lower case; empty before the handshake is done."""
+        """The lowercase names in the peer's certificate; empty until the handshake completes."""
         return names_of(self._tls.getpeercert()) if self.is_open else frozenset()
 
     def take(self) -> bytes:
-        """What is to be sent."""
+        """Remove and return the encrypted bytes waiting to be sent."""
         return self._outgoing.read()
 
     def begin(self) -> None:
-        """Of a dialer: the first message."""
+        """Start the TLS handshake as the client."""
         self._shake_hands()
 
     def feed(self, data: bytes) -> bool:
-        """Take in what has arrived. True: with it the handshake was finished. Raises `TlsError`."""
+        """Process bytes from the socket and return whether they completed the handshake, or raise `TlsError`."""
         self._incoming.write(data)
         if self.is_open:
             return False
@@ -87,11 +98,11 @@ class TlsPipe:
             raise TlsError(NO_TLS)
         self._received_bytes += len(data)
         if self._received_bytes > HANDSHAKE_BYTES_MAX:
-            raise TlsError(TLS_FAILED, "too long a handshake")
+            raise TlsError(TLS_FAILED, f"the TLS handshake exceeds {HANDSHAKE_BYTES_MAX} bytes")
         return self._shake_hands()
 
     def read(self) -> Iterator[bytes]:
-        """What the peer said, as far as it is here. Raises `TlsError`."""
+        """Yield the decrypted data received so far, raising `TlsError` if decryption fails."""
         while True:
             try:
                 data = self._tls.read(READ_BYTES)
@@ -100,11 +111,11 @@ class TlsPipe:
             except ssl.SSLError as error:
                 raise _explain(error) from None
             if not data:
-                return  # the peer will say no more
+                return  # the peer has shut down TLS
             yield data
 
     def write(self, data: bytes) -> None:
-        """Say something. Only when it is open."""
+        """Encrypt `data` for sending; the handshake must be complete."""
         view = memoryview(data)
         while view:
             view = view[self._tls.write(view) :]
