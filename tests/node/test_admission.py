@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.table.operations import Acquire, RenewSession
 from holdfast_coordinator.node.admission import (
-    IN_FLIGHT_AT_ONCE,
+    IN_FLIGHT_INITIAL,
     IN_FLIGHT_MAX,
     IN_FLIGHT_MIN,
     QUEUE_MS_MAX,
@@ -16,7 +16,7 @@ from holdfast_coordinator.node.admission import (
     RETRY_AFTER_MS_MAX,
     RETRY_AFTER_MS_MIN,
     WAITING_MAX,
-    Admission,
+    AdmissionController,
 )
 
 ACQUIRE = Acquire(("k",), "s" * 32)
@@ -27,20 +27,20 @@ class Watched:
     """An admission, and the clock at which it is told what the node sees."""
 
     def __init__(self) -> None:
-        self.admission = Admission()
+        self.admission = AdmissionController()
         self.now_ms = 0
         self.settled = 0
-        self.look()
+        self.record_sample()
 
-    def look(self, *, done: int = 0, oldest_ms: int | None = None) -> None:
+    def record_sample(self, *, done: int = 0, oldest_ms: int | None = None) -> None:
         """A quarter of a second later: so many more were applied; the oldest that was not has been on its way for `oldest_ms`."""
         self.now_ms += LOOK_MS
         self.settled += done
         since = None if oldest_ms is None else (self.now_ms - oldest_ms) * 1_000_000
-        self.admission.look(self.now_ms * 1_000_000, applied=self.settled, oldest_ns=since)
+        self.admission.record_sample(self.now_ms * 1_000_000, applied=self.settled, oldest_ns=since)
 
-    def admits(self, in_flight: int) -> bool:
-        return self.admission.admits(ACQUIRE, in_flight=in_flight, waiting=0)
+    def try_admit(self, in_flight: int) -> bool:
+        return self.admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0)
 
     def retry_times(self, count: int) -> list[int]:
         """What so many are told who are refused now."""
@@ -55,45 +55,45 @@ def watched() -> Watched:
 def test_a_late_queue_is_cut_to_what_is_done_in_time(watched: Watched) -> None:
     """2,000 operations a second, and half a second for each: 1,000 at a time."""
     for _ in range(8):
-        watched.look(done=500, oldest_ms=2 * QUEUE_MS_MAX)
+        watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == 2_000 * QUEUE_MS_MAX // 1000
-    assert not watched.admission.admits(ACQUIRE, in_flight=1_000, waiting=0)
-    assert watched.admission.admits(ACQUIRE, in_flight=999, waiting=0)
+    assert not watched.admission.try_admit(ACQUIRE, in_flight=1_000, waiting=0)
+    assert watched.admission.try_admit(ACQUIRE, in_flight=999, waiting=0)
 
 
 def test_an_easy_queue_lets_more_in_step_by_step(watched: Watched) -> None:
-    watched.look(done=1, oldest_ms=2 * QUEUE_MS_MAX)
+    watched.record_sample(done=1, oldest_ms=2 * QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == IN_FLIGHT_MIN
     for _ in range(20):
-        assert watched.admits(watched.admission.in_flight_max - 1)
-        watched.look(done=100, oldest_ms=QUEUE_MS_MAX)
+        assert watched.try_admit(watched.admission.in_flight_max - 1)
+        watched.record_sample(done=100, oldest_ms=QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == IN_FLIGHT_MAX
 
 
 def test_what_nobody_uses_is_taken_back(watched: Watched) -> None:
     """The next crowd would come in all at once, and be late all together."""
     for _ in range(20):
-        watched.admits(watched.admission.in_flight_max - 1)
-        watched.look(done=100)
+        watched.try_admit(watched.admission.in_flight_max - 1)
+        watched.record_sample(done=100)
     for _ in range(20):
-        watched.admits(10)
-        watched.look(done=100)
-    assert watched.admission.in_flight_max == IN_FLIGHT_AT_ONCE
+        watched.try_admit(10)
+        watched.record_sample(done=100)
+    assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
 
 
 def test_an_election_is_no_overload(watched: Watched) -> None:
     """Nothing is applied and everything is late: callers wait for the new leader, as many as before."""
-    watched.look(done=500)
+    watched.record_sample(done=500)
     for each in range(1, 12):
-        watched.look(oldest_ms=each * LOOK_MS)
-    assert watched.admission.in_flight_max == IN_FLIGHT_AT_ONCE
+        watched.record_sample(oldest_ms=each * LOOK_MS)
+    assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
 
 
 def test_a_renewal_is_admitted_where_an_acquire_is_not_but_not_without_a_bound(
     watched: Watched,
 ) -> None:
-    admits = watched.admission.admits
-    assert not admits(ACQUIRE, in_flight=IN_FLIGHT_AT_ONCE, waiting=0)
+    admits = watched.admission.try_admit
+    assert not admits(ACQUIRE, in_flight=IN_FLIGHT_INITIAL, waiting=0)
     assert admits(RenewSession("s" * 32), in_flight=IN_FLIGHT_MAX, waiting=0)
     assert admits(RenewSession("s" * 32), in_flight=0, waiting=WAITING_MAX)
     assert not admits(RenewSession("s" * 32), in_flight=2 * IN_FLIGHT_MAX, waiting=0)
@@ -104,7 +104,7 @@ def test_those_who_are_refused_are_asked_to_come_back_one_after_the_other(watche
     """At 2,000 operations a second, which are 1,000 locks taken and given back, half of them by those who come back at once: 500 of
     those who were refused are to come each second."""
     for _ in range(8):
-        watched.look(done=500, oldest_ms=2 * QUEUE_MS_MAX)
+        watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
     told = watched.retry_times(1_000)
     assert told[0] == RETRY_AFTER_MS_MIN
     assert told == sorted(told)
@@ -131,30 +131,30 @@ def test_a_lasting_overload_calls_fewer_back_than_a_short_crowd(watched: Watched
         return second - first
 
     for _ in range(8):
-        watched.look(done=500)
+        watched.record_sample(done=500)
     assert between_ms() == 2
     for _ in range(8):
-        watched.look(done=500)
+        watched.record_sample(done=500)
         watched.retry_times(10)
     assert between_ms() == 1000 // RETRIES_PER_SECOND_MIN
     for _ in range(6):
-        watched.look(done=500)
+        watched.record_sample(done=500)
     assert between_ms() == 2
 
 
 def test_a_full_node_says_so_before_it_is_asked(watched: Watched) -> None:
-    """`has_room` foretells what `admits` says of an acquire."""
+    """`has_capacity` foretells what `try_admit` says of an acquire."""
     admission = watched.admission
-    for in_flight in (0, IN_FLIGHT_AT_ONCE - 1, IN_FLIGHT_AT_ONCE, 3 * IN_FLIGHT_MAX):
-        foretold = admission.has_room(in_flight, 0, "")
-        assert foretold == (in_flight < IN_FLIGHT_AT_ONCE)
-        assert admission.admits(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
+    for in_flight in (0, IN_FLIGHT_INITIAL - 1, IN_FLIGHT_INITIAL, 3 * IN_FLIGHT_MAX):
+        foretold = admission.has_capacity(in_flight, 0, "")
+        assert foretold == (in_flight < IN_FLIGHT_INITIAL)
+        assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
 
 
 def test_a_retry_time_of_the_past_delays_nobody(watched: Watched) -> None:
     watched.retry_times(1_000)
     for _ in range(100):
-        watched.look()
+        watched.record_sample()
     assert watched.retry_times(1) == [RETRY_AFTER_MS_MIN]
 
 
@@ -163,15 +163,15 @@ def test_the_crowd_of_one_tenant_is_in_nobody_elses_way(watched: Watched) -> Non
     admission = watched.admission
     in_flight = 0
     for _ in range(2_000):
-        in_flight += admission.admits(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
-    assert in_flight == IN_FLIGHT_AT_ONCE
+        in_flight += admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
+    assert in_flight == IN_FLIGHT_INITIAL
     now_ns = watched.now_ms * 1_000_000
     for _ in range(976):
         admission.retry_after_ms(now_ns, "crowd")
     for _ in range(100):
-        assert admission.admits(ACQUIRE, in_flight=in_flight, waiting=0, tenant="other")
+        assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="other")
         in_flight += 1
-    assert not admission.admits(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
+    assert not admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
     assert admission.retry_after_ms(now_ns, "other") <= 2 * RETRY_AFTER_MS_MIN
 
 
@@ -182,7 +182,7 @@ def test_nobody_is_told_to_come_back_after_its_own_wait(watched: Watched) -> Non
 
 def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -> None:
     """Fifty thousand of its acquires wait at this node."""
-    admits = watched.admission.admits
+    admits = watched.admission.try_admit
     assert all(admits(ACQUIRE, in_flight=0, waiting=n, tenant="crowd") for n in range(200))
     assert not admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="crowd")
     assert not admits(ACQUIRE, in_flight=500, waiting=WAITING_MAX - 500, tenant="crowd")

@@ -10,7 +10,12 @@ import pytest
 from holdfast.table import decode_entry, encode_operation
 from holdfast.table.operations import Barrier, Origin
 from holdfast.table.outcomes import Outcome, Passed, Queued, Renewed
-from holdfast_coordinator.node.batch_delay import ANSWERED_MIN, BACK_WITHIN_NS, ENOUGH, Gathering
+from holdfast_coordinator.node.batch_delay import (
+    ANSWERED_MIN,
+    ENOUGH,
+    NEXT_REQUEST_WINDOW_NS,
+    BatchDelay,
+)
 from holdfast_coordinator.node.batcher import Batcher
 
 if TYPE_CHECKING:
@@ -29,109 +34,109 @@ class Leader:
 
     def __init__(self) -> None:
         self.looked = asyncio.Event()
-        self.gathering = Gathering(self.looked.set)
+        self.batch_delay = BatchDelay(self.looked.set)
 
 
 @pytest.fixture
 async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     """Whose callers may take their time."""
-    monkeypatch.setattr("holdfast_coordinator.node.batch_delay.BACK_WITHIN_NS", AN_HOUR_NS)
+    monkeypatch.setattr("holdfast_coordinator.node.batch_delay.NEXT_REQUEST_WINDOW_NS", AN_HOUR_NS)
     return Leader()
 
 
 async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
-    gathering = leader.gathering
-    gathering.answered(outcomes(MANY))
-    assert gathering.waits(1, AN_HOUR_NS)
-    assert gathering.waits(MANY - 1, AN_HOUR_NS)
-    assert not gathering.waits(MANY, AN_HOUR_NS)
-    gathering.appended(MANY)
-    assert not gathering.waits(1, AN_HOUR_NS)
+    batch_delay = leader.batch_delay
+    batch_delay.record_responses(outcomes(MANY))
+    assert batch_delay.should_delay(1, AN_HOUR_NS)
+    assert batch_delay.should_delay(MANY - 1, AN_HOUR_NS)
+    assert not batch_delay.should_delay(MANY, AN_HOUR_NS)
+    batch_delay.on_entry_appended(MANY)
+    assert not batch_delay.should_delay(1, AN_HOUR_NS)
 
 
 async def test_an_entry_that_is_worth_it_waits_for_nobody(leader: Leader) -> None:
-    leader.gathering.answered(outcomes(4 * ENOUGH))
-    assert leader.gathering.waits(ENOUGH - 1, AN_HOUR_NS)
-    assert not leader.gathering.waits(ENOUGH, AN_HOUR_NS)
+    leader.batch_delay.record_responses(outcomes(4 * ENOUGH))
+    assert leader.batch_delay.should_delay(ENOUGH - 1, AN_HOUR_NS)
+    assert not leader.batch_delay.should_delay(ENOUGH, AN_HOUR_NS)
 
 
 async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> None:
-    gathering = leader.gathering
-    gathering.answered(outcomes(MANY))
-    assert gathering.waits(1, 1_000_000)
+    batch_delay = leader.batch_delay
+    batch_delay.record_responses(outcomes(MANY))
+    assert batch_delay.should_delay(1, 1_000_000)
     await asyncio.wait_for(leader.looked.wait(), 60)
-    assert not gathering.waits(1, 1_000_000)
-    gathering.appended(1)
-    assert not gathering.waits(1, AN_HOUR_NS), "the others do something else"
+    assert not batch_delay.should_delay(1, 1_000_000)
+    batch_delay.on_entry_appended(1)
+    assert not batch_delay.should_delay(1, AN_HOUR_NS), "the others do something else"
 
 
 async def test_those_who_are_late_are_expected_if_most_came(leader: Leader) -> None:
-    gathering = leader.gathering
-    gathering.answered(outcomes(MANY))
-    gathering.appended(MANY - ANSWERED_MIN)
-    assert gathering.waits(ANSWERED_MIN - 1, AN_HOUR_NS)
-    assert not gathering.waits(ANSWERED_MIN, AN_HOUR_NS)
+    batch_delay = leader.batch_delay
+    batch_delay.record_responses(outcomes(MANY))
+    batch_delay.on_entry_appended(MANY - ANSWERED_MIN)
+    assert batch_delay.should_delay(ANSWERED_MIN - 1, AN_HOUR_NS)
+    assert not batch_delay.should_delay(ANSWERED_MIN, AN_HOUR_NS)
 
 
 async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None:
     """One of many has ended; the others do not pay for it each time."""
-    gathering = leader.gathering
+    batch_delay = leader.batch_delay
     waited = []
     for _ in range(6):
-        gathering.answered(outcomes(MANY - 1))
+        batch_delay.record_responses(outcomes(MANY - 1))
         if not waited:
-            gathering.answered(outcomes(ANSWERED_MIN))
+            batch_delay.record_responses(outcomes(ANSWERED_MIN))
         leader.looked.clear()
-        waited.append(gathering.waits(MANY - 1, 1_000_000))
+        waited.append(batch_delay.should_delay(MANY - 1, 1_000_000))
         if waited[-1]:
             await asyncio.wait_for(leader.looked.wait(), 60)
-        gathering.appended(MANY - 1)
+        batch_delay.on_entry_appended(MANY - 1)
     assert waited == [True, True, False, False, False, False]
 
 
 async def test_few_never_wait(leader: Leader) -> None:
     """However many entries answer one or two of them."""
     for _ in range(MANY):
-        leader.gathering.answered(outcomes(ANSWERED_MIN - 1))
-    assert not leader.gathering.waits(1, AN_HOUR_NS)
+        leader.batch_delay.record_responses(outcomes(ANSWERED_MIN - 1))
+    assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
 @pytest.mark.parametrize("outcome", [Renewed(1_000), Queued(1)])
 async def test_who_waits_for_no_answer_is_not_expected(leader: Leader, outcome: Outcome) -> None:
     """Renewals come when they are due, and a waiter does not ask again."""
-    leader.gathering.answered(outcomes(MANY, outcome))
-    assert not leader.gathering.waits(1, AN_HOUR_NS)
+    leader.batch_delay.record_responses(outcomes(MANY, outcome))
+    assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
 async def test_after_a_pause_nobody_is_expected() -> None:
-    gathering = Leader().gathering
-    gathering.answered(outcomes(MANY))
-    assert not gathering.waits(1, BACK_WITHIN_NS + 1)
-    assert not gathering.waits(1, 1)
+    batch_delay = Leader().batch_delay
+    batch_delay.record_responses(outcomes(MANY))
+    assert not batch_delay.should_delay(1, NEXT_REQUEST_WINDOW_NS + 1)
+    assert not batch_delay.should_delay(1, 1)
 
 
 async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
     now_ns = 0
-    batcher = Batcher(lambda: now_ns, look_again=leader.looked.set)
+    batcher = Batcher(lambda: now_ns, wake=leader.looked.set)
 
     def entry() -> int | None:
         data = batcher.next_entry(1, last_index=1, commit_index=1, has_deadlines=False)
         return None if data is None else len(decode_entry(data).operations)
 
-    batcher.begin(1)
-    batcher.gathering.answered(outcomes(MANY))
+    batcher.begin_term(1)
+    batcher.batch_delay.record_responses(outcomes(MANY))
     now_ns = AN_HOUR_NS
     barriers = [encode_operation(Barrier())] * (MANY // 2)
-    batcher.offer("n1", 1, 1, barriers)
+    batcher.enqueue("n1", 1, 1, barriers)
     assert entry() is None
-    batcher.offer("n2", 1, 1, barriers)
+    batcher.enqueue("n2", 1, 1, barriers)
     assert entry() == MANY
-    batcher.offer("n2", 1, 1 + len(barriers), barriers[:1])
+    batcher.enqueue("n2", 1, 1 + len(barriers), barriers[:1])
     assert entry() == 1
 
 
 async def test_a_new_term_waits_for_nobody(leader: Leader) -> None:
-    batcher = Batcher(lambda: AN_HOUR_NS, look_again=leader.looked.set)
-    batcher.gathering.answered(outcomes(MANY))
-    batcher.begin(2)
-    assert not batcher.gathering.waits(1, AN_HOUR_NS)
+    batcher = Batcher(lambda: AN_HOUR_NS, wake=leader.looked.set)
+    batcher.batch_delay.record_responses(outcomes(MANY))
+    batcher.begin_term(2)
+    assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)

@@ -45,7 +45,7 @@ BARRIER = encode_operation(Barrier())
 
 def leader(clock: Clock) -> Batcher:
     batcher = Batcher(clock)
-    batcher.begin(1)
+    batcher.begin_term(1)
     return batcher
 
 
@@ -61,7 +61,7 @@ def test_an_entry_carries_the_whole_milliseconds_since_the_last_one_and_keeps_th
     total_ms = 0
     for sequence in range(1, 2_001):
         clock.advance_ms(0.5)
-        batcher.offer("n1", 1, sequence, [BARRIER])
+        batcher.enqueue("n1", 1, sequence, [BARRIER])
         entry = cut(batcher)
         assert entry is not None
         total_ms += entry.elapsed_ms
@@ -72,11 +72,11 @@ def test_an_entry_says_what_the_leaders_wall_clock_said_whatever_it_said() -> No
     """It is for people who read the event log. That it jumps back changes nothing of the time that counts."""
     clock, wall = Clock(), [1_700_000_000_000]
     batcher = Batcher(clock, lambda: wall[0])
-    batcher.begin(1)
+    batcher.begin_term(1)
     stamps = []
     for sequence in (1, 2):
         clock.advance_ms(7)
-        batcher.offer("n1", 1, sequence, [BARRIER])
+        batcher.enqueue("n1", 1, sequence, [BARRIER])
         entry = cut(batcher)
         assert entry is not None
         stamps.append((entry.elapsed_ms, entry.wall_ms))
@@ -89,8 +89,8 @@ def test_time_starts_when_the_leadership_starts() -> None:
     clock = Clock()
     batcher = Batcher(clock)
     clock.advance_ms(400)
-    batcher.begin(2)
-    batcher.offer("n1", 1, 1, [BARRIER])
+    batcher.begin_term(2)
+    batcher.enqueue("n1", 1, 1, [BARRIER])
     entry = cut(batcher)
     assert entry is not None
     assert (entry.term, entry.elapsed_ms) == (2, 0)
@@ -100,12 +100,12 @@ def test_a_stall_of_the_leader_counts_at_most_the_bound_and_the_rest_is_dropped(
     clock = Clock()
     batcher = leader(clock)
     clock.advance_ms(60_000)
-    batcher.offer("n1", 1, 1, [BARRIER] * 2)
+    batcher.enqueue("n1", 1, 1, [BARRIER] * 2)
     entry = cut(batcher)
     assert entry is not None
     assert entry.elapsed_ms == ELAPSED_MS_MAX
     clock.advance_ms(3)
-    batcher.offer("n1", 1, 3, [BARRIER])
+    batcher.enqueue("n1", 1, 3, [BARRIER])
     entry = cut(batcher)
     assert entry is not None
     assert entry.elapsed_ms == 3
@@ -125,19 +125,19 @@ def test_time_alone_is_proposed_while_a_deadline_exists_and_never_twice_uncommit
 def test_an_origin_is_appended_once_in_sequence_and_a_gap_waits_for_its_origin() -> None:
     clock = Clock()
     batcher = leader(clock)
-    batcher.offer("n2", 7, 1, [BARRIER] * 2)
-    batcher.offer("n2", 7, 1, [BARRIER] * 3)
-    batcher.offer("n2", 7, 5, [BARRIER])
+    batcher.enqueue("n2", 7, 1, [BARRIER] * 2)
+    batcher.enqueue("n2", 7, 1, [BARRIER] * 3)
+    batcher.enqueue("n2", 7, 5, [BARRIER])
     assert sequences(cut(batcher)) == [1, 2, 3]
-    batcher.offer("n2", 7, 4, [BARRIER] * 2)
+    batcher.enqueue("n2", 7, 4, [BARRIER] * 2)
     assert sequences(cut(batcher)) == [4, 5]
 
 
 def test_an_older_boot_is_passed_over_and_a_newer_one_starts_anew() -> None:
     batcher = leader(Clock())
-    batcher.offer("n2", 7, 1, [BARRIER])
-    batcher.offer("n2", 8, 1, [BARRIER])
-    batcher.offer("n2", 7, 2, [BARRIER])
+    batcher.enqueue("n2", 7, 1, [BARRIER])
+    batcher.enqueue("n2", 8, 1, [BARRIER])
+    batcher.enqueue("n2", 7, 2, [BARRIER])
     entry = cut(batcher)
     assert entry is not None
     assert [(origin.boot, origin.sequence) for origin, _ in entry.operations] == [(7, 1), (8, 1)]
@@ -146,36 +146,36 @@ def test_an_older_boot_is_passed_over_and_a_newer_one_starts_anew() -> None:
 def test_a_new_term_begins_empty() -> None:
     """Whatever was offered to an earlier leadership is offered again by its origin; nothing queued travels across terms."""
     batcher = leader(Clock())
-    batcher.offer("n2", 7, 1, [BARRIER])
-    batcher.begin(2)
+    batcher.enqueue("n2", 7, 1, [BARRIER])
+    batcher.begin_term(2)
     assert cut(batcher) is None
-    batcher.offer("n2", 7, 1, [BARRIER])
+    batcher.enqueue("n2", 7, 1, [BARRIER])
     assert sequences(cut(batcher)) == [1]
 
 
 def test_a_gap_at_the_beginning_of_a_term_is_filled_by_its_origin() -> None:
     """It sent 5 before it heard of the term, and then all that is open; 5 acts behind the others."""
     batcher = leader(Clock())
-    batcher.offer("n2", 7, 5, [BARRIER])
-    batcher.offer("n2", 7, 3, [BARRIER] * 3)
-    batcher.offer("n2", 7, 3, [BARRIER] * 4)
+    batcher.enqueue("n2", 7, 5, [BARRIER])
+    batcher.enqueue("n2", 7, 3, [BARRIER] * 3)
+    batcher.enqueue("n2", 7, 3, [BARRIER] * 4)
     assert sequences(cut(batcher)) == [5, 3, 4, 5, 6]
 
 
 def test_what_an_earlier_leadership_was_sent_may_come_late() -> None:
     """Time 0: n2 forwards 3 to this node, which leads no more. Time 1: 6 is applied, this node leads again, and 3 arrives."""
     batcher = Batcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
-    batcher.begin(1)
-    batcher.offer("n2", 7, 3, [BARRIER])
-    batcher.offer("n2", 7, 8, [BARRIER])
-    batcher.offer("n2", 7, 7, [BARRIER] * 2)
+    batcher.begin_term(1)
+    batcher.enqueue("n2", 7, 3, [BARRIER])
+    batcher.enqueue("n2", 7, 8, [BARRIER])
+    batcher.enqueue("n2", 7, 7, [BARRIER] * 2)
     assert sequences(cut(batcher)) == [3, 7, 8]
 
 
 def test_what_arrives_while_enough_is_on_its_way_is_gathered_into_one_bounded_entry() -> None:
     batcher = leader(Clock())
     count = OPERATIONS_PER_ENTRY_MAX + 10
-    batcher.offer("n1", 1, 1, [BARRIER] * count)
+    batcher.enqueue("n1", 1, 1, [BARRIER] * count)
     assert cut(batcher, last=ENTRIES_IN_FLIGHT_MAX, commit=0) is None
     assert (
         len(sequences(cut(batcher, last=ENTRIES_IN_FLIGHT_MAX, commit=1)))
@@ -188,7 +188,7 @@ def test_an_entry_stays_within_what_the_engine_takes_however_large_the_operation
     """A crowd of acquires of many long keys becomes several entries, in order, and none of them is left behind."""
     batcher = leader(Clock())
     keys = tuple("k" * 500 + str(number) for number in range(64))
-    batcher.offer("n1", 1, 1, [encode_operation(Acquire(keys, "s" * 32, ttl_ms=1_000))] * 100)
+    batcher.enqueue("n1", 1, 1, [encode_operation(Acquire(keys, "s" * 32, ttl_ms=1_000))] * 100)
     taken: list[int] = []
     while (
         data := batcher.next_entry(1, last_index=0, commit_index=0, has_deadlines=False)
@@ -206,7 +206,7 @@ def test_the_largest_operation_that_a_configuration_may_allow_fits_into_an_entry
     largest = Acquire(
         keys, "s" * 64, 1, 1, request_id="\U0001f512" * 128, owner="o" * 256, context="c" * 128
     )
-    batcher.offer("n" * 63, 2**53, 1, [encode_operation(largest)])
+    batcher.enqueue("n" * 63, 2**53, 1, [encode_operation(largest)])
     data = batcher.next_entry(1, last_index=0, commit_index=0, has_deadlines=False)
     assert data is not None
     assert len(data) <= ENTRY_BYTES_MAX < ENGINE_CONFIG.max_entry_bytes

@@ -18,7 +18,7 @@ from holdfast_coordinator.node.forwarding import (
     Forwarding,
     UnreadableMessage,
 )
-from holdfast_coordinator.node.submissions import Awaited, Submissions
+from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
 MS = 1_000_000
@@ -57,7 +57,7 @@ class Node:
     def __init__(self, leader: str | None) -> None:
         self.now_ns = 10**12
         self.line = Line()
-        self.submissions = Submissions()
+        self.submissions = SubmissionTracker()
         self.batcher = Batcher(lambda: self.now_ns)
         self.forwarding = Forwarding(
             "n1", self.line, self.submissions, self.batcher, lambda: self.now_ns
@@ -65,7 +65,7 @@ class Node:
         self.forwarding.leader = leader
 
     def admit(self, *operations: Operation) -> None:
-        self.submissions.admitted += [Awaited(each, self.now_ns) for each in operations]
+        self.submissions.admitted += [FutureSubmission(each, self.now_ns) for each in operations]
 
     def entry(self, term: int) -> list[tuple[str, int, int]]:
         """Node, boot and sequence of what the next one contains."""
@@ -99,7 +99,7 @@ async def test_what_is_submitted_in_one_turn_travels_together() -> None:
 async def test_a_leader_takes_its_own_into_its_next_entry() -> None:
     """Nothing is sent; the engine asks for the entry by itself."""
     node = Node("n1")
-    node.forwarding.lead(1)
+    node.forwarding.begin_leading(1)
     node.admit(Barrier(), Barrier())
     node.forwarding.schedule()
     assert node.line.woken == 1
@@ -118,7 +118,7 @@ async def test_a_new_leader_begins_with_what_the_last_one_may_not_have_appended(
     node.admit(Barrier())
     node.forwarding.forward()
     node.forwarding.leader = "n1"
-    node.forwarding.lead(2)
+    node.forwarding.begin_leading(2)
     node.forwarding.forward_again()
     node.admit(Barrier())
     node.forwarding.forward()
@@ -284,7 +284,7 @@ async def test_a_leader_collects_from_several_nodes_for_one_entry() -> None:
     node.line.on_wake = lambda: found.append(node.batcher.backlog)
     node.forwarding.receive("n2", message(1, 2))
     node.forwarding.receive("n3", message(5, boot=9))
-    node.forwarding.lead(4)
+    node.forwarding.begin_leading(4)
     assert found == [2, 3], "the engine may ask for an entry as soon as it is woken"
     assert node.entry(4) == [("n2", 1, 1), ("n2", 1, 2), ("n3", 9, 5)]
 
@@ -297,7 +297,7 @@ async def test_what_an_earlier_term_has_collected_is_dropped(is_told_first: bool
     node.forwarding.receive("n2", message(1))
     node.line.log.term = 6
     if is_told_first:
-        node.forwarding.lead(6)
+        node.forwarding.begin_leading(6)
         assert node.batcher.backlog == 0
     node.forwarding.receive("n3", message(1))
     assert node.entry(6) == [("n3", 1, 1)]

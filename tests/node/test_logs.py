@@ -180,7 +180,7 @@ async def test_a_change_of_leader_is_told_once_with_its_reason() -> None:
         ("leader_elected", "n1", 5),
         ("leader_lost", "n1", 5),
     ]
-    assert told[1]["reason"] == "it is disconnected"
+    assert told[1]["reason"] == "the leader is disconnected"
     assert told[3]["reason"].startswith("this node has stepped down")
     assert [each["log_level"] for each in told] == ["info", "warning", "info", "warning"]
 
@@ -190,16 +190,16 @@ async def test_readiness_is_told_when_it_changes_with_why() -> None:
     scene = Scene()
     readiness = ReadinessLog(scene.node)
     with structlog.testing.capture_logs() as told:
-        readiness.look()
-        readiness.look()
+        readiness.log_if_changed()
+        readiness.log_if_changed()
         scene.log.elect("n2")
         scene.log.engines["n1"].leader_commit_index = 0
-        scene.node.keep_house()
-        readiness.look()
-        readiness.look()
+        scene.node.run_housekeeping()
+        readiness.log_if_changed()
+        readiness.log_if_changed()
         scene.log.engines["n1"].leader_commit_index = 5_000
         scene.now_ns += 3_000_000_000
-        readiness.look()
+        readiness.log_if_changed()
     mine = [each for each in told if each["event"] in {"ready", "not_ready"}]
     assert [(each["event"], each["log_level"]) for each in mine] == [
         ("not_ready", "info"),  # it starts
@@ -207,7 +207,7 @@ async def test_readiness_is_told_when_it_changes_with_why() -> None:
         ("not_ready", "warning"),
     ]
     assert mine[0]["reason"] == "no leader is known; not connected: n2, n3"
-    assert mine[2]["reason"] == "behind what is committed for 3000 ms"
+    assert mine[2]["reason"] == "behind the leader's commit index for 3000 ms"
 
 
 async def test_a_node_that_has_just_started_says_that_it_catches_up() -> None:

@@ -63,7 +63,7 @@ class Cluster:
             await asyncio.sleep(0)
             self.log.step()
 
-    async def meet(self) -> None:
+    async def set_members(self) -> None:
         """Each hears which levels the other one knows."""
         self.nodes["n1"].on_peer_connected("n2")
         self.nodes["n2"].on_peer_connected("n1")
@@ -73,7 +73,7 @@ class Cluster:
 async def test_a_change_of_members_reaches_the_engine_as_it_was_asked() -> None:
     """On the node that was asked, whether it leads or not."""
     cluster = Cluster()
-    await cluster.meet()
+    await cluster.set_members()
     for name, node in cluster.nodes.items():
         assert node.report().format_level == HIGHEST
         await node.add_member("n3", ("there", 7), "http://there:1")
@@ -96,6 +96,6 @@ async def test_members_stay_as_they_are_while_an_older_version_may_run() -> None
         with pytest.raises(AdminRefused, match="every node of the cluster runs this version"):
             await change
     assert cluster.engines["n1"].asked == []
-    await cluster.meet()
+    await cluster.set_members()
     await node.remove_member("n2")
     assert cluster.engines["n1"].asked == ["n2"]

@@ -26,7 +26,7 @@ from holdfast.table.outcomes import (
     Withdrawn,
 )
 from holdfast_coordinator.node import Node, batcher, node
-from holdfast_coordinator.node.admission import IN_FLIGHT_AT_ONCE
+from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
 from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
 from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS
@@ -76,9 +76,9 @@ class Cluster:
             await asyncio.sleep(0)
             self.log.step()
 
-    def keep_house(self) -> None:
+    def run_housekeeping(self) -> None:
         for name in self.names:
-            self.nodes[name].keep_house()
+            self.nodes[name].run_housekeeping()
 
 
 @pytest.fixture
@@ -150,9 +150,9 @@ async def test_a_lost_message_is_sent_again_and_acts_once(cluster: Cluster) -> N
     await asyncio.sleep(0)
     assert cluster.log.messages
     cluster.log.messages.clear()
-    cluster.keep_house()
+    cluster.run_housekeeping()
     cluster.advance_ms(1_000)
-    cluster.keep_house()
+    cluster.run_housekeeping()
     await cluster.settle()
     assert task.result().token == 1
     assert cluster.nodes["n1"].machine.last_token == 1
@@ -203,7 +203,7 @@ async def test_without_a_leader_the_refusal_is_definite(cluster: Cluster) -> Non
     task = ask(cluster, "n2", anonymous())
     await cluster.settle()
     cluster.advance_ms(NO_LEADER_AFTER_MS)
-    cluster.keep_house()
+    cluster.run_housekeeping()
     await asyncio.sleep(0)
     refused = await task
     assert isinstance(refused, Refused)
@@ -221,7 +221,7 @@ async def test_what_was_forwarded_and_not_decided_is_unknown_and_given_back(
     for _ in range(3):
         await asyncio.sleep(0)
     cluster.advance_ms(UNKNOWN_AFTER_MS)
-    cluster.keep_house()
+    cluster.run_housekeeping()
     assert isinstance(await task, Unknown)
     await cluster.settle()
     machine = cluster.nodes["n1"].machine
@@ -326,7 +326,7 @@ async def test_beyond_the_bound_the_answer_is_overloaded_and_nothing_is_forwarde
     cluster: Cluster,
 ) -> None:
     cluster.log.elect(None)
-    tasks = [ask(cluster, "n1", anonymous(str(number))) for number in range(IN_FLIGHT_AT_ONCE + 1)]
+    tasks = [ask(cluster, "n1", anonymous(str(number))) for number in range(IN_FLIGHT_INITIAL + 1)]
     await asyncio.sleep(0)
     refused = await tasks[-1]
     assert isinstance(refused, Refused)
@@ -343,7 +343,7 @@ async def test_what_keeps_or_ends_something_is_taken_by_a_node_that_refuses_acqu
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     held = await done(cluster, "n1", Acquire(("mine",), SESSION, request_id=1))
     cluster.log.elect(None)
-    crowd = [ask(cluster, "n1", anonymous(str(number))) for number in range(IN_FLIGHT_AT_ONCE + 1)]
+    crowd = [ask(cluster, "n1", anonymous(str(number))) for number in range(IN_FLIGHT_INITIAL + 1)]
     renewal = ask(cluster, "n1", RenewSession(SESSION))
     release = ask(cluster, "n1", Release(SESSION, held.token))
     await asyncio.sleep(0)
@@ -375,7 +375,7 @@ async def test_a_renewal_without_company_goes_alone(cluster: Cluster) -> None:
     await done(cluster, "n2", OpenSession(SESSION, 10_000))
     renewal = ask(cluster, "n2", RenewSession(SESSION))
     await cluster.settle()
-    cluster.keep_house()
+    cluster.run_housekeeping()
     await cluster.settle()
     assert isinstance(renewal.result(), Renewed)
 
@@ -439,7 +439,7 @@ async def test_what_a_gone_caller_leaves_is_given_back_however_long_the_next_lea
     waiting.cancel()
     await cluster.settle()
     cluster.advance_ms(NO_LEADER_AFTER_MS)
-    cluster.keep_house()
+    cluster.run_housekeeping()
     cluster.log.elect("n3")
     await cluster.settle()
     assert not cluster.nodes["n3"].machine.lock("k").waiters
@@ -456,11 +456,11 @@ async def test_a_wait_that_outlasted_its_caller_leaves_no_lock(cluster: Cluster)
     cluster.log.elect(None)
     release = ask(cluster, "n1", Release("a" * 32, holder.token))
     cluster.advance_ms(UNKNOWN_AFTER_MS + 1_000 - NO_LEADER_AFTER_MS)
-    cluster.nodes["n2"].keep_house()
+    cluster.nodes["n2"].run_housekeeping()
     cluster.advance_ms(NO_LEADER_AFTER_MS - 1)
-    cluster.nodes["n2"].keep_house()
+    cluster.nodes["n2"].run_housekeeping()
     cluster.advance_ms(1)
-    cluster.nodes["n2"].keep_house()
+    cluster.nodes["n2"].run_housekeeping()
     await asyncio.sleep(0)
     assert isinstance(await waiting, Unknown)
     cluster.log.elect("n1")
@@ -478,7 +478,7 @@ async def test_a_full_node_still_gives_back(cluster: Cluster) -> None:
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
     cluster.log.elect(None)
-    crowd = [ask(cluster, "n2", Release(SESSION, 7)) for _ in range(IN_FLIGHT_AT_ONCE)]
+    crowd = [ask(cluster, "n2", Release(SESSION, 7)) for _ in range(IN_FLIGHT_INITIAL)]
     await asyncio.sleep(0)
     waiting.cancel()
     await asyncio.sleep(0)
@@ -534,13 +534,13 @@ async def test_the_leader_withdraws_those_who_wait_at_a_dead_node(cluster: Clust
     named = ask(cluster, "n2", Acquire(("k",), SESSION, wait_ms=30_000, request_id=1))
     await cluster.settle()
     del cluster.log.engines["n2"]
-    cluster.nodes["n1"].keep_house()
+    cluster.nodes["n1"].run_housekeeping()
     cluster.advance_ms(PEER_DISCONNECTED_MS - 1)
-    cluster.nodes["n1"].keep_house()
+    cluster.nodes["n1"].run_housekeeping()
     await cluster.settle()
     assert len(cluster.nodes["n1"].machine.lock("k").waiters) == 2
     cluster.advance_ms(1)
-    cluster.nodes["n1"].keep_house()
+    cluster.nodes["n1"].run_housekeeping()
     await cluster.settle()
     await done(cluster, "n1", Release("a" * 32, holder.token))
     machine = cluster.nodes["n1"].machine
@@ -556,9 +556,9 @@ async def test_a_caller_of_a_living_node_that_was_cut_off_is_told(cluster: Clust
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
     engine = cluster.log.engines.pop("n2")
-    cluster.nodes["n1"].keep_house()
+    cluster.nodes["n1"].run_housekeeping()
     cluster.advance_ms(PEER_DISCONNECTED_MS)
-    cluster.nodes["n1"].keep_house()
+    cluster.nodes["n1"].run_housekeeping()
     await cluster.settle()
     cluster.log.engines["n2"] = engine
     await cluster.settle()
@@ -641,7 +641,7 @@ class Moving(Cluster):
             self.elect(draw.choice((log.leader, *self.names, None)), draw.choice(self.names))
         else:
             self.advance_ms(1_000)
-            self.keep_house()
+            self.run_housekeeping()
 
 
 @pytest.mark.parametrize("seed", [1, 8, 13, 15, 33])
@@ -665,7 +665,7 @@ async def test_every_node_serves_after_every_change(
     last = [ask(cluster, name, RenewSession(name * 16)) for name in cluster.names]
     for _ in range(20):
         cluster.advance_ms(200)
-        cluster.keep_house()
+        cluster.run_housekeeping()
         await cluster.settle()
     assert not any(isinstance(each.result(), Unknown) for each in last)
     assert all(each.done() for each in cluster.asked)

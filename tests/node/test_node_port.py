@@ -20,7 +20,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import Granted, Passed, Refused, Released, Renewed, SessionOpened
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.admission import IN_FLIGHT_AT_ONCE
+from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.forwarding import RENEWALS_GATHERED_MS
 from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX
 from holdfast_coordinator.node.types import Submission, Unknown
@@ -146,7 +146,7 @@ async def test_those_for_which_there_is_no_room_are_refused_one_by_one(pair: Pai
     """What ends something is taken all the same."""
     pair.log.elect(None)
     node = pair.two
-    for call in (crowd := [Call(NAMELESS) for _ in range(IN_FLIGHT_AT_ONCE - 1)]):
+    for call in (crowd := [Call(NAMELESS) for _ in range(IN_FLIGHT_INITIAL - 1)]):
         node.submit_all([call])
     assert not node.is_full
     assert node.turn_away() is None

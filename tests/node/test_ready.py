@@ -32,8 +32,8 @@ class Started:
     def engine(self) -> ScriptedEngine:
         return self.log.engines["n1"]
 
-    def keep_house(self) -> None:
-        self.node.keep_house()
+    def run_housekeeping(self) -> None:
+        self.node.run_housekeeping()
         self.now_ns += HOUSEKEEPING_MS * 1_000_000
 
 
@@ -47,7 +47,7 @@ async def started() -> Started:
 async def test_a_node_that_has_not_heard_how_far_the_log_is_is_not_ready(started: Started) -> None:
     """time 0: n1 starts with a disk that is 1,000 entries old; time 1: it hears who leads, and all that it knows of is applied."""
     for _ in range(8):
-        started.keep_house()
+        started.run_housekeeping()
         assert started.node.leader == "n2"
         assert not started.node.is_ready
         assert started.node.lag_ms is None
@@ -57,7 +57,7 @@ async def test_a_node_that_catches_up_is_ready_when_it_is_there(started: Started
     started.engine.leader_commit_index = 1_000
     for applied in (0, 300, 999):
         started.engine.applied_index = applied
-        started.keep_house()
+        started.run_housekeeping()
         assert not started.node.is_ready
     started.engine.applied_index = 1_000
     assert started.node.is_ready
@@ -71,18 +71,18 @@ async def test_a_node_that_keeps_up_under_load_is_ready_although_it_is_never_at_
     for entries in range(0, 100_000, 5_000):
         started.engine.leader_commit_index = entries + 10
         started.engine.applied_index = entries
-        started.keep_house()
+        started.run_housekeeping()
         assert started.node.is_ready == (entries > 0)
 
 
 async def test_a_node_that_lags_for_longer_than_the_bound_is_not_ready(started: Started) -> None:
     started.engine.leader_commit_index = 0
-    started.keep_house()
+    started.run_housekeeping()
     began_ns = started.now_ns - HOUSEKEEPING_MS * 1_000_000
     started.engine.leader_commit_index = 1
     while started.now_ns - began_ns <= LAG_MS_MAX * 1_000_000:
         assert started.node.is_ready
-        started.keep_house()
+        started.run_housekeeping()
     assert not started.node.is_ready
     assert started.node.lag_ms == (started.now_ns - began_ns) // 1_000_000
 
@@ -92,7 +92,7 @@ async def test_a_failover_is_a_moment_without_a_leader_and_not_another_start(
 ) -> None:
     """Who was at the end a moment ago needs no new word of the new leader to take callers."""
     started.engine.leader_commit_index = 0
-    started.keep_house()
+    started.run_housekeeping()
     started.log.elect(None)
     assert not started.node.is_ready
     started.log.elect("n2")

@@ -9,9 +9,9 @@ from holdfast.table.outcomes import Granted, Outcome, Passed, Queued, Refused, R
 from holdfast_coordinator.node.submissions import (
     NO_LEADER_AFTER_MS,
     UNKNOWN_AFTER_MS,
-    Awaited,
-    Orphan,
-    Submissions,
+    FutureSubmission,
+    OrphanedAcquire,
+    SubmissionTracker,
 )
 from holdfast_coordinator.node.types import Unknown
 
@@ -24,11 +24,11 @@ def granted(token: int = 1) -> Granted:
     return Granted(token, token, ("k",), "exclusive", "s" * 32, 1_000, (None,), 0, (), None)
 
 
-class Books(Submissions):
+class Books(SubmissionTracker):
     """With a way to put something in."""
 
-    def admit(self, *operations: Operation, now_ms: int = 0) -> list[Awaited]:
-        made = [Awaited(each, now_ms * MS) for each in operations]
+    def admit(self, *operations: Operation, now_ms: int = 0) -> list[FutureSubmission]:
+        made = [FutureSubmission(each, now_ms * MS) for each in operations]
         self.admitted += made
         return made
 
@@ -37,69 +37,69 @@ async def test_each_gets_its_number_when_a_leader_is_known() -> None:
     """Without a gap; who has gone by then gets none."""
     books = Books()
     _, gone, answered, last = books.admit(*[Barrier()] * 4)
-    assert (books.in_flight, books.settled, books.oldest_ns) == (4, 0, None)
+    assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (4, 0, None)
     gone.abandoned = True
     answered.answer(Passed())
-    books.number_admitted()
+    books.assign_sequences()
     assert list(books.outstanding) == [1, 2]
     assert (last.sequence, books.last_sequence) == (2, 2)
-    assert (books.in_flight, books.settled, books.oldest_ns) == (2, 0, 0)
+    assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (2, 0, 0)
     books.admit(Barrier())
     assert books.in_flight == 3
-    books.number_admitted()
+    books.assign_sequences()
     assert list(books.outstanding) == [1, 2, 3]
-    books.settle(1, Passed())
-    assert (books.in_flight, books.settled) == (2, 1)
+    books.record_outcome(1, Passed())
+    assert (books.in_flight, books.applied_count) == (2, 1)
 
 
 async def test_a_leader_is_sent_what_it_has_not_got_in_pieces() -> None:
     """From the oldest that is not applied, however much was sent before."""
     books = Books()
-    assert books.to_forward(9) == (0, [])
+    assert books.next_unsent_batch(9) == (0, [])
     books.admit(*[Barrier()] * 5)
-    books.number_admitted()
-    assert books.to_forward(2) == (1, [Barrier()] * 2)
+    books.assign_sequences()
+    assert books.next_unsent_batch(2) == (1, [Barrier()] * 2)
     books.forwarded = 2
-    assert books.to_forward(2) == (3, [Barrier()] * 2)
+    assert books.next_unsent_batch(2) == (3, [Barrier()] * 2)
     books.forwarded = 4
-    assert books.to_forward(2) == (5, [Barrier()])
+    assert books.next_unsent_batch(2) == (5, [Barrier()])
     books.forwarded = 5
-    assert books.to_forward(2) == (0, [])
-    books.settle(1, Passed())
+    assert books.next_unsent_batch(2) == (0, [])
+    books.record_outcome(1, Passed())
     books.forward_again()
-    assert books.to_forward(9) == (2, [Barrier()] * 4)
+    assert books.next_unsent_batch(9) == (2, [Barrier()] * 4)
     for sequence in range(2, 6):
-        books.settle(sequence, Passed())
-    assert books.to_forward(9) == (0, [])
+        books.record_outcome(sequence, Passed())
+    assert books.next_unsent_batch(9) == (0, [])
 
 
 async def test_what_is_before_an_answered_one_is_not_sent_again() -> None:
     """Renewals are answered first, however many an entry has."""
     books = Books()
     books.admit(*[Barrier()] * 5_000)
-    books.number_admitted()
+    books.assign_sequences()
     for sequence in range(2, 4_999):
-        books.settle(sequence, Passed())
-    assert books.to_forward(9) == (4_999, [Barrier()] * 2)
-    books.settle(5_000, Passed())
-    assert books.to_forward(9)[1] == []
+        books.record_outcome(sequence, Passed())
+    assert books.next_unsent_batch(9) == (4_999, [Barrier()] * 2)
+    books.record_outcome(5_000, Passed())
+    assert books.next_unsent_batch(9)[1] == []
 
 
 async def test_a_caller_is_answered_once() -> None:
     """By its own outcome, at its end. What is not known here is nobody's."""
     books = Books()
     one, two = books.admit(NAMELESS, NAMED)
-    books.number_admitted()
-    assert books.settle(3, granted()) is None
-    assert books.settle(2, Queued(1)) is None
+    books.assign_sequences()
+    assert books.record_outcome(3, granted()) is None
+    assert books.record_outcome(2, Queued(1)) is None
     assert not two.future.done()
     assert list(books.waiting) == [2]
-    assert books.settle(1, granted(7)) is None
+    assert books.record_outcome(1, granted(7)) is None
     assert one.future.result() == granted(7)
-    assert books.settle(2, granted(8)) is None
+    assert books.record_outcome(2, granted(8)) is None
     assert two.future.result() == granted(8)
     assert (books.outstanding, books.waiting) == ({}, {})
-    assert books.settle(2, Queued(1)) is None
+    assert books.record_outcome(2, Queued(1)) is None
     assert books.waiting == {}
 
 
@@ -121,31 +121,31 @@ class TestACallerThatHasGone:
         """Nothing can be said yet; the node learns of the grant later."""
         books = Books()
         (gone,) = books.admit(operation)
-        books.number_admitted()
+        books.assign_sequences()
         assert books.abandon(gone) is None
         gone.future.cancel()
-        orphan = books.settle(1, outcome)
-        assert orphan == (Orphan(gone, granted()) if is_given_back else None)
+        orphan = books.record_outcome(1, outcome)
+        assert orphan == (OrphanedAcquire(gone, granted()) if is_given_back else None)
 
     async def test_while_it_waits(self) -> None:
         """The waiter is withdrawn at once; and if it begins to wait afterwards, then."""
         books = Books()
         waiting, late = books.admit(NAMELESS, NAMELESS)
-        books.number_admitted()
-        books.settle(1, Queued(0))
-        assert books.abandon(waiting) == Orphan(waiting)
+        books.assign_sequences()
+        books.record_outcome(1, Queued(0))
+        assert books.abandon(waiting) == OrphanedAcquire(waiting)
         assert books.abandon(late) is None
-        assert books.settle(2, Queued(0)) == Orphan(late)
+        assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late)
 
     async def test_after_the_outcome_which_it_has_not_taken(self) -> None:
         """The grant came in the same turn of the loop."""
         books = Books()
         nameless, named, refused = books.admit(NAMELESS, NAMED, NAMELESS)
-        books.number_admitted()
+        books.assign_sequences()
         for sequence in (1, 2):
-            books.settle(sequence, granted(sequence))
-        books.settle(3, Refused("held", ""))
-        assert books.abandon(nameless) == Orphan(nameless, granted(1))
+            books.record_outcome(sequence, granted(sequence))
+        books.record_outcome(3, Refused("held", ""))
+        assert books.abandon(nameless) == OrphanedAcquire(nameless, granted(1))
         assert books.abandon(named) is None
         assert books.abandon(refused) is None
 
@@ -155,9 +155,9 @@ class TestTime:
         """At the limit, and not before; each by its own age."""
         books = Books()
         first, second = books.admit(Barrier()) + books.admit(Barrier(), now_ms=1)
-        assert books.answer_overdue(NO_LEADER_AFTER_MS * MS - 1) == []
+        assert books.time_out_overdue(NO_LEADER_AFTER_MS * MS - 1) == []
         assert not first.future.done()
-        assert books.answer_overdue(NO_LEADER_AFTER_MS * MS) == []
+        assert books.time_out_overdue(NO_LEADER_AFTER_MS * MS) == []
         refused = first.future.result()
         assert isinstance(refused, Refused)
         assert refused.code == "no_leader"
@@ -168,42 +168,42 @@ class TestTime:
         """It may still act. A nameless grant is given back when it comes after all."""
         books = Books()
         first, second = books.admit(NAMELESS) + books.admit(NAMELESS, now_ms=1)
-        books.number_admitted()
-        books.answer_overdue(UNKNOWN_AFTER_MS * MS - 1)
+        books.assign_sequences()
+        books.time_out_overdue(UNKNOWN_AFTER_MS * MS - 1)
         assert not first.future.done()
-        books.answer_overdue(UNKNOWN_AFTER_MS * MS)
+        books.time_out_overdue(UNKNOWN_AFTER_MS * MS)
         assert isinstance(first.future.result(), Unknown)
         assert not second.future.done()
         assert len(books.outstanding) == 2
-        assert books.settle(1, granted()) == Orphan(first, granted())
-        assert books.settle(2, granted(2)) is None
+        assert books.record_outcome(1, granted()) == OrphanedAcquire(first, granted())
+        assert books.record_outcome(2, granted(2)) is None
 
     async def test_a_wait_may_take_as_long_as_it_was_asked_for(self) -> None:
         """And a while, in which its end is decided. Then its waiter is withdrawn, once."""
         books = Books()
         (waiting,) = books.admit(Acquire(("k",), "s" * 32, ttl_ms=1_000, wait_ms=700))
-        books.number_admitted()
-        books.settle(1, Queued(0))
+        books.assign_sequences()
+        books.record_outcome(1, Queued(0))
         end = (UNKNOWN_AFTER_MS + 700) * MS
-        assert books.answer_overdue(end - 1) == []
+        assert books.time_out_overdue(end - 1) == []
         assert not waiting.future.done()
-        assert books.answer_overdue(end) == [Orphan(waiting)]
+        assert books.time_out_overdue(end) == [OrphanedAcquire(waiting)]
         assert isinstance(waiting.future.result(), Unknown)
-        assert books.answer_overdue(end) == []
-        assert books.settle(1, granted()) == Orphan(waiting, granted())
+        assert books.time_out_overdue(end) == []
+        assert books.record_outcome(1, granted()) == OrphanedAcquire(waiting, granted())
 
 
 async def test_a_state_that_is_taken_over_has_no_outcomes() -> None:
     """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)
-    books.number_admitted()
+    books.assign_sequences()
     for sequence in (5, 6):
-        books.settle(sequence, Queued(0))
+        books.record_outcome(sequence, Queued(0))
     left.abandoned = left_before.abandoned = True
-    skipped, orphans = books.skip(4, lambda sequence: sequence in (2, 3, 5))
+    skipped, orphans = books.reconcile_with_snapshot(4, lambda sequence: sequence in (2, 3, 5))
     assert sorted(each.sequence for each in skipped) == [1, 4, 6]
     assert {decided, left_before, dequeued} == set(skipped)
-    assert orphans == [Orphan(left)]
+    assert orphans == [OrphanedAcquire(left)]
     assert books.waiting == {2: patient, 3: left, 5: queued}
     assert books.outstanding == {7: later}

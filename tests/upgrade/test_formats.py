@@ -17,7 +17,7 @@ from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import unwrap
-from holdfast_coordinator.raft.storage import verification as offline
+from holdfast_coordinator.raft.storage import verification
 from holdfast_coordinator.raft.transport import frames
 
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
@@ -98,7 +98,7 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
     """Journal and snapshot together give the locks that were held when the nodes were stopped."""
     kept.unpack_directories(level, tmp_path)
     directory = tmp_path / "data" / node
-    found = offline.inspect(directory)
+    found = verification.inspect(directory)
     assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
     newest = max(path for path in directory.iterdir() if path.name.startswith("snapshot-"))
     assert compaction.inspect(newest)["holds"]

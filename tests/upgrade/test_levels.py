@@ -28,7 +28,11 @@ from holdfast.table import (
 from holdfast.table.levels import HIGHEST
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.batcher import Batcher
-from holdfast_coordinator.node.peer_levels import PeerLevels, Unreadable, decode
+from holdfast_coordinator.node.peer_levels import (
+    InvalidVersionReport,
+    PeerLevels,
+    decode_version_report,
+)
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
@@ -176,7 +180,7 @@ async def test_what_a_node_said_on_an_earlier_connection_does_not_count(cluster:
 def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
     """Where nothing else is to be said, and no lease runs. One at a time: without a majority they would pile up."""
     batcher = Batcher(lambda: 0)
-    batcher.begin(3)
+    batcher.begin_term(3)
 
     def next_entry(commit_index: int, *, raises: bool) -> bytes | None:
         return batcher.next_entry(
@@ -194,7 +198,7 @@ def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
 async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster: Cluster) -> None:
     """Whether it is told by a peer, by an entry, or by a snapshot; and by name of the setting, if that is what holds it."""
     node = cluster.nodes["n3"]
-    said = PeerLevels("n1", cluster.names, NEW, "9.9").words(2)
+    said = PeerLevels("n1", cluster.names, NEW, "9.9").encode_report(2)
     newer = (
         r"is of format level 2, and this version of holdfast knows levels up to 1; start the newer"
     )
@@ -213,7 +217,7 @@ async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster
 async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster: Cluster) -> None:
     """It has forgotten what level 1 means: somebody left out a version."""
     node = cluster.nodes["n3"]
-    node._levels.own = Levels(lowest=2, highest=3)
+    node._levels.supported = Levels(lowest=2, highest=3)
     older = "is of format level 1, and this version of holdfast knows levels from 2 on; upgrade one"
     with pytest.raises(EngineFailure, match=f"log entry 9 {older}"):
         node.apply(9, 1, encode_entry(Entry(1, 0)))
@@ -230,11 +234,13 @@ async def test_a_peer_that_says_nonsense_is_counted_and_changes_nothing(cluster:
         [2, 1, 2, 1, "x" * 65],
     )
     for raw in nonsense:
-        with pytest.raises(Unreadable):
-            decode(msgpack.packb(raw))
+        with pytest.raises(InvalidVersionReport):
+            decode_version_report(msgpack.packb(raw))
         cluster.nodes["n1"].on_message("n2", msgpack.packb(raw))
     assert cluster.nodes["n1"].rejected_messages == len(nonsense)
-    assert decode(msgpack.packb([2, 1, 3, 2, "0.9", "of a later version"])).highest == 3
+    assert (
+        decode_version_report(msgpack.packb([2, 1, 3, 2, "0.9", "of a later version"])).highest == 3
+    )
 
 
 async def test_a_younger_operation_is_refused_until_all_know_it(

@@ -44,7 +44,7 @@ def test_an_entry_that_the_program_does_not_know_is_never_passed_over() -> None:
 
 
 def test_the_job_of_a_newer_node_is_refused_and_that_of_an_older_one_is_done() -> None:
-    with pytest.raises(ValueError, match="newer version than the program on the disk"):
+    with pytest.raises(ValueError, match="newer version than the installed program"):
         Job.from_json(job(version=JOB_VERSION + 1).to_json())
     older = {name: value for name, value in dataclasses.asdict(job()).items() if name != "version"}
     done = Job.from_json(json.dumps(older))

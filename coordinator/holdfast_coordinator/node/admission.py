@@ -37,7 +37,7 @@ IN_FLIGHT_MAX: Final = 4_096
 Excess operations are refused as `overloaded` before they get a sequence number.
 """
 
-IN_FLIGHT_AT_ONCE: Final = 1_024
+IN_FLIGHT_INITIAL: Final = 1_024
 """The in-flight limit of an idle node: about one second of work for a slow machine.
 
 The limit rises while callers use it and operations complete in time.
@@ -46,7 +46,7 @@ The limit rises while callers use it and operations complete in time.
 IN_FLIGHT_MIN: Final = 256
 """The lower bound of the in-flight limit, so that one slow sync cannot cause all callers to be rejected."""
 
-EASING_IN_FLIGHT_MAX: Final = 4_096
+PRIORITY_IN_FLIGHT_MAX: Final = 4_096
 """The extra in-flight allowance for releases and renewals."""
 
 WAITING_MAX: Final = 50_000
@@ -58,29 +58,29 @@ QUEUE_MS_MAX: Final = 500
 It is well below a client's timeout per attempt (3 s), so that clients do not retry completed requests.
 """
 
-GROWTH: Final = 1.25
+LIMIT_GROWTH_FACTOR: Final = 1.25
 """The factor by which the in-flight limit grows per load sample, reaching the maximum in under two seconds."""
 
-LOOKS_PER_RATE: Final = 4
+THROUGHPUT_WINDOW_SAMPLES: Final = 4
 """The number of load samples over which throughput is averaged: one second, to smooth out batches."""
 
 RETRIES_PER_SECOND_MIN: Final = 100
 """The lowest rate at which retries are scheduled; rejecting this many costs almost nothing."""
 
-RETRIES_OF_RATE: Final = 0.25
+RETRY_RATE_FRACTION: Final = 0.25
 """The retry rate after a short burst, as a fraction of throughput.
 
 Every acquire is followed by a release, and callers that were just served take half of the capacity.
 """
 
-RETRIES_OF_RATE_MIN: Final = 0.03
+RETRY_RATE_FRACTION_MIN: Final = 0.03
 """The retry rate under sustained overload, as a fraction of throughput.
 
 The fraction is halved at each sample with rejections, down to this value. More retries only add cost: at 0.25, one
 request was rejected for every two served.
 """
 
-CALM_LOOKS: Final = 4
+OVERLOAD_COOLDOWN_SAMPLES: Final = 4
 """The number of consecutive load samples without a rejection after which an overload counts as over."""
 
 RETRY_AFTER_MS_MIN: Final = 100
@@ -92,113 +92,120 @@ RETRY_AFTER_MS_MAX: Final = 7_500
 A shorter delay adds rejections without serving any caller sooner.
 """
 
-EASING: Final = (RenewSession, CloseSession, Release, Complete, Cancel, Withdraw)
+PRIORITY_OPERATIONS: Final = (RenewSession, CloseSession, Release, Complete, Cancel, Withdraw)
 
 
-class Admission:
+class AdmissionController:
     """The adaptive limiter that decides which operations a node accepts under load."""
 
     def __init__(self) -> None:
-        self.in_flight_max = IN_FLIGHT_AT_ONCE
-        self._in_flight_seen = 0
-        self._between_ns = 1_000_000_000 // RETRIES_PER_SECOND_MIN
-        self._retries_of_rate = RETRIES_OF_RATE
-        self._calm_looks = CALM_LOOKS
-        self._retries: dict[str, int] = {}
+        self.in_flight_max = IN_FLIGHT_INITIAL
+        self._in_flight_peak = 0
+        self._retry_spacing_ns = 1_000_000_000 // RETRIES_PER_SECOND_MIN
+        self._retry_rate_fraction = RETRY_RATE_FRACTION
+        self._samples_since_rejection = OVERLOAD_COOLDOWN_SAMPLES
+        self._last_retry_ns: dict[str, int] = {}
         """The latest future retry time assigned to each tenant, in nanoseconds."""
-        self._recent: Counter[str] = Counter()
+        self._recent_admissions: Counter[str] = Counter()
         """The number of recently admitted operations per tenant, halved at each load sample."""
-        self._applied: deque[tuple[int, int]] = deque(maxlen=LOOKS_PER_RATE + 1)
+        self._throughput_samples: deque[tuple[int, int]] = deque(
+            maxlen=THROUGHPUT_WINDOW_SAMPLES + 1
+        )
         """Recent throughput samples as `(time_ns, total operations applied)`, oldest first."""
 
-    def admits(
+    def try_admit(
         self, operation: Operation, *, in_flight: int, waiting: int, tenant: str = ""
     ) -> bool:
         """Decide whether to admit an operation, and count it against its tenant if so."""
-        self._in_flight_seen = max(self._in_flight_seen, in_flight)
-        is_in = self.has_room(in_flight, waiting, tenant) or (
-            isinstance(operation, EASING) and in_flight < IN_FLIGHT_MAX + EASING_IN_FLIGHT_MAX
+        self._in_flight_peak = max(self._in_flight_peak, in_flight)
+        is_admitted = self.has_capacity(in_flight, waiting, tenant) or (
+            isinstance(operation, PRIORITY_OPERATIONS)
+            and in_flight < IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX
         )
-        if is_in:
-            self._recent[tenant] += 1
-        return is_in
+        if is_admitted:
+            self._recent_admissions[tenant] += 1
+        return is_admitted
 
-    def has_room(self, in_flight: int, waiting: int, tenant: str | None = None) -> bool:
+    def has_capacity(self, in_flight: int, waiting: int, tenant: str | None = None) -> bool:
         """Return whether an acquire from `tenant` would be admitted; with None, ignore tenant shares."""
         # In-flight operations count as waiters. Otherwise simultaneous arrivals would exceed the limit.
         if in_flight < self.in_flight_max and waiting + in_flight < WAITING_MAX:
             return True
-        if tenant is None or in_flight >= IN_FLIGHT_MAX + EASING_IN_FLIGHT_MAX:
+        if tenant is None or in_flight >= IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX:
             return False
-        return self._has_less_than_its_share(tenant)
+        return self._is_below_fair_share(tenant)
 
-    def admits_all(self, count: int, *, in_flight: int, waiting: int, tenant: str = "") -> bool:
+    def try_admit_batch(
+        self, count: int, *, in_flight: int, waiting: int, tenant: str = ""
+    ) -> bool:
         """Admit `count` operations at once if all fit, or return False so that each is checked separately."""
         in_flight += count - 1
         if in_flight >= self.in_flight_max or waiting + in_flight >= WAITING_MAX:
             return False
-        self._in_flight_seen = max(self._in_flight_seen, in_flight)
-        self._recent[tenant] += count
+        self._in_flight_peak = max(self._in_flight_peak, in_flight)
+        self._recent_admissions[tenant] += count
         return True
 
-    def _has_less_than_its_share(self, tenant: str) -> bool:
+    def _is_below_fair_share(self, tenant: str) -> bool:
         """Return whether a tenant had less than half of an equal share of recent admissions.
 
         This lets a tenant acquire a free key while another floods the node.
         """
-        recent = self._recent
+        recent = self._recent_admissions
         tenants = len(recent) + (tenant not in recent)
         return recent[tenant] * 2 * tenants < recent.total()
 
     def retry_after_ms(self, now_ns: int, tenant: str = "", wait_ms: int = 0) -> int:
         """Assign a rejected caller a retry delay in milliseconds, capped at `wait_ms` if that is nonzero."""
-        self._calm_looks = 0
+        self._samples_since_rejection = 0
         earliest_ns = now_ns + RETRY_AFTER_MS_MIN * 1_000_000
-        retry_ns = max(earliest_ns, self._retries.get(tenant, 0) + self._between_ns)
+        retry_ns = max(earliest_ns, self._last_retry_ns.get(tenant, 0) + self._retry_spacing_ns)
         if retry_ns > now_ns + RETRY_AFTER_MS_MAX * 1_000_000:
             # Wrap around among the earlier retry times, so that retries do not pile up at the maximum delay.
             retry_ns = now_ns + RETRY_AFTER_MS_MAX // 2 * 1_000_000
-        self._retries[tenant] = retry_ns
+        self._last_retry_ns[tenant] = retry_ns
         after_ms = (retry_ns - now_ns) // 1_000_000
         return min(after_ms, wait_ms) if wait_ms else after_ms
 
-    def look(self, now_ns: int, *, applied: int, oldest_ns: int | None) -> None:
+    def record_sample(self, now_ns: int, *, applied: int, oldest_ns: int | None) -> None:
         """Adjust the in-flight limit and the retry rate from a load sample.
 
         `applied` is the total number of applied operations, and `oldest_ns` the admission time of the oldest unapplied
         one.
         """
-        self._retries = {tenant: at_ns for tenant, at_ns in self._retries.items() if at_ns > now_ns}
-        self._recent = Counter(
-            {name: count // 2 for name, count in self._recent.items() if count > 1}
+        self._last_retry_ns = {
+            tenant: at_ns for tenant, at_ns in self._last_retry_ns.items() if at_ns > now_ns
+        }
+        self._recent_admissions = Counter(
+            {name: count // 2 for name, count in self._recent_admissions.items() if count > 1}
         )
-        if self._calm_looks == 0:
-            self._retries_of_rate = max(RETRIES_OF_RATE_MIN, self._retries_of_rate / 2)
-        elif self._calm_looks >= CALM_LOOKS:
-            self._retries_of_rate = RETRIES_OF_RATE
-        self._calm_looks += 1
-        looks = self._applied
-        looks.append((now_ns, applied))
-        seconds = (now_ns - looks[0][0]) / 1e9
+        if self._samples_since_rejection == 0:
+            self._retry_rate_fraction = max(RETRY_RATE_FRACTION_MIN, self._retry_rate_fraction / 2)
+        elif self._samples_since_rejection >= OVERLOAD_COOLDOWN_SAMPLES:
+            self._retry_rate_fraction = RETRY_RATE_FRACTION
+        self._samples_since_rejection += 1
+        samples = self._throughput_samples
+        samples.append((now_ns, applied))
+        seconds = (now_ns - samples[0][0]) / 1e9
         if seconds <= 0:
             return
-        is_moving = applied > looks[-2][1]
-        per_second = (applied - looks[0][1]) / seconds
+        is_moving = applied > samples[-2][1]
+        per_second = (applied - samples[0][1]) / seconds
         is_late = oldest_ns is not None and now_ns - oldest_ns > QUEUE_MS_MAX * 1_000_000
         if is_late and is_moving:
             in_time = int(per_second * QUEUE_MS_MAX / 1000)
             self.in_flight_max = max(IN_FLIGHT_MIN, min(in_time, IN_FLIGHT_MAX))
         elif not is_late:
-            self._ease()
+            self._adjust_limit_to_demand()
         # A late queue without any progress indicates an election, not overload.
-        retries = max(RETRIES_PER_SECOND_MIN, per_second * self._retries_of_rate)
-        self._between_ns = int(1e9 / retries)
-        self._in_flight_seen = 0
+        retries = max(RETRIES_PER_SECOND_MIN, per_second * self._retry_rate_fraction)
+        self._retry_spacing_ns = int(1e9 / retries)
+        self._in_flight_peak = 0
 
-    def _ease(self) -> None:
+    def _adjust_limit_to_demand(self) -> None:
         """Raise the in-flight limit if it is being used, or else lower it so that the next burst is throttled."""
-        now = self.in_flight_max
-        if now < IN_FLIGHT_AT_ONCE or 2 * self._in_flight_seen > now:
-            self.in_flight_max = min(IN_FLIGHT_MAX, int(now * GROWTH))
+        limit = self.in_flight_max
+        if limit < IN_FLIGHT_INITIAL or 2 * self._in_flight_peak > limit:
+            self.in_flight_max = min(IN_FLIGHT_MAX, int(limit * LIMIT_GROWTH_FACTOR))
         else:
-            self.in_flight_max = max(IN_FLIGHT_AT_ONCE, int(now / GROWTH))
+            self.in_flight_max = max(IN_FLIGHT_INITIAL, int(limit / LIMIT_GROWTH_FACTOR))

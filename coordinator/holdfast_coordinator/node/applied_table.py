@@ -29,7 +29,7 @@ STEPS_PER_TURN: Final = 512
 TURN_NS_MAX: Final = 10_000_000
 """The longest time spent applying consecutive entries before yielding: a tenth of a heartbeat interval."""
 
-PAUSE_NS_MIN: Final = 50_000
+NEW_TURN_GAP_NS: Final = 50_000
 """The shortest gap between two applied entries that shows that the event loop ran in between."""
 
 
@@ -56,49 +56,51 @@ class AppliedTable:
         self._steps_per_turn = steps_per_turn
         self._steps: Steps | None = None
         """The remaining steps of the log entry being applied."""
-        self._is_whole = True
+        self._is_readable = True
         # Copied after each entry, so these can be read at any time.
         self.cluster_time_ms = machine.cluster_time_ms
         self.level = machine.level
         self.has_deadlines = machine.has_deadlines
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._waiting_readers: set[asyncio.Future[None]] = set()
         self._turn_began_ns = self._entry_began_ns = self._ended_ns = 0
-        self.seconds = 0.0
+        self.last_apply_seconds = 0.0
         """The time taken to apply the last entry, including pauses for the event loop."""
 
     @property
     def is_whole(self) -> bool:
         """Whether the lock table may be read now, because no entry is partly applied."""
-        return self._is_whole
+        return self._is_readable
 
     @property
     def machine(self) -> Machine:
         """The lock table; access raises `HalfApplied` while an entry is partly applied."""
-        if not self._is_whole:
-            raise HalfApplied("the lock table cannot be read while a log entry is half applied; await `readable_table()` first")
+        if not self._is_readable:
+            raise HalfApplied(
+                "the lock table cannot be read while a log entry is half applied; await `readable_table()` first"
+            )
         return self._machine
 
     async def whole(self) -> Machine:
         """Wait until no entry is partly applied and return the lock table; read it before the next `await`."""
-        while not self._is_whole:
+        while not self._is_readable:
             woken = asyncio.get_running_loop().create_future()
-            self._waiting.add(woken)
+            self._waiting_readers.add(woken)
             try:
                 await woken
             finally:
-                self._waiting.discard(woken)
+                self._waiting_readers.discard(woken)
         return self._machine
 
     # -- entries ---------------------------------------------------------------------------------------
 
-    def go_on(self, index: int, payload: bytes) -> bool:
+    def apply_next_slice(self, index: int, payload: bytes) -> bool:
         """Apply the next slice of a log entry, returning False if the call must be repeated later."""
         steps = self._steps
         if steps is None:
             now_ns = self._clock_ns()
-            if self._waiting:
+            if self._waiting_readers:
                 return False
-            if now_ns - self._ended_ns >= PAUSE_NS_MIN:
+            if now_ns - self._ended_ns >= NEW_TURN_GAP_NS:
                 self._turn_began_ns = now_ns
             elif now_ns - self._turn_began_ns >= TURN_NS_MAX:
                 self._turn_began_ns = now_ns
@@ -106,33 +108,33 @@ class AppliedTable:
             self._entry_began_ns = now_ns
             steps = self._steps = self._apply(index, payload)
         deque(islice(steps, self._steps_per_turn), maxlen=0)
-        if next(steps, _END) is None:
+        if next(steps, _STEPS_EXHAUSTED) is None:
             return False
         self._steps = None
         self._ended_ns = self._clock_ns()
-        self.seconds = (self._ended_ns - self._entry_began_ns) / 1e9
+        self.last_apply_seconds = (self._ended_ns - self._entry_began_ns) / 1e9
         return True
 
-    def entering(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
+    def mutate_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
         """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
-        self._is_whole, self.has_deadlines = False, True
+        self._is_readable, self.has_deadlines = False, True
         yield from self._machine.applying(entry, outcomes)
-        self._be_whole()
+        self._mark_readable()
 
     def replace(self, machine: Machine) -> None:
         """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""
         self._machine, self._steps = machine, None
-        self._be_whole()
+        self._mark_readable()
 
-    def _be_whole(self) -> None:
+    def _mark_readable(self) -> None:
         machine = self._machine
         state = machine.state
         self.cluster_time_ms, self.level = state.cluster_time_ms, state.level
         self.has_deadlines = bool(state.sessions) or machine.has_deadlines
-        self._is_whole = True
-        for woken in self._waiting:
+        self._is_readable = True
+        for woken in self._waiting_readers:
             if not woken.done():
                 woken.set_result(None)
 
 
-_END: Final = object()
+_STEPS_EXHAUSTED: Final = object()

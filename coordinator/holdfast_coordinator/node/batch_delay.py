@@ -24,21 +24,21 @@ ANSWERED_MIN: Final = 8
 ENOUGH: Final = 32
 """The number of operations at which a batch is appended without further delay."""
 
-BACK_WITHIN_NS: Final = 10_000_000
+NEXT_REQUEST_WINDOW_NS: Final = 10_000_000
 """The time after a response within which a caller's next request is expected."""
 
-_NO_ANSWERS: Final = (Renewed, Queued)
+_OUTCOMES_WITHOUT_FOLLOW_UP: Final = (Renewed, Queued)
 """The outcomes that trigger no follow-up request: background renewals and acquires that are still queued."""
 
 
 class Returning:
     """An estimate of how many callers just got a response and are about to send another request."""
 
-    __slots__ = ("_late", "count")
+    __slots__ = ("_late_count", "count")
 
     def __init__(self) -> None:
         self.count = 0
-        self._late = 0
+        self._late_count = 0
         """The number of expected callers that have already missed one batch delay."""
 
     def came(self, number: int, *, has_waited: bool) -> None:
@@ -49,58 +49,60 @@ class Returning:
         """
         missing = max(0, self.count - number)
         if has_waited:
-            missing = max(0, missing - self._late) if missing <= number else 0
-            self._late = missing
+            missing = max(0, missing - self._late_count) if missing <= number else 0
+            self._late_count = missing
         self.count = missing
 
 
-class Gathering:
+class BatchDelay:
     """The leader's policy for delaying a log entry until more operations arrive.
 
     The `wake` callback runs when a delay expires.
     """
 
-    def __init__(self, look_again: Callable[[], None]) -> None:
-        self._look_again = look_again
-        self._returning = Returning()
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._expected_callers = Returning()
         self._timer: asyncio.TimerHandle | None = None
         self._has_waited = False
 
-    def answered(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+    def record_responses(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
         """Count the callers served by an applied entry, whose next requests are now expected."""
         if len(outcomes) >= ANSWERED_MIN:
             for _, outcome in outcomes:
-                if type(outcome) not in _NO_ANSWERS:
-                    self._returning.count += 1
+                if type(outcome) not in _OUTCOMES_WITHOUT_FOLLOW_UP:
+                    self._expected_callers.count += 1
 
-    def waits(self, count: int, since_ns: int) -> bool:
+    def should_delay(self, count: int, since_ns: int) -> bool:
         """Return whether a batch of `count` operations should wait for more, starting the delay if so.
 
         `since_ns` is the time since the last entry was appended.
         """
-        expected = self._returning.count
+        expected = self._expected_callers.count
         if expected < ANSWERED_MIN or count >= min(expected, ENOUGH):
             return False
         if self._timer is None and not self._has_waited:
-            if since_ns > BACK_WITHIN_NS:
-                self._returning.count = 0
+            if since_ns > NEXT_REQUEST_WINDOW_NS:
+                self._expected_callers.count = 0
                 return False
-            self._timer = asyncio.get_running_loop().call_later(since_ns / 1e9, self._end)
+            self._timer = asyncio.get_running_loop().call_later(
+                since_ns / 1e9, self._on_delay_expired
+            )
         return not self._has_waited
 
-    def appended(self, count: int) -> None:
+    def on_entry_appended(self, count: int) -> None:
         """End the current delay, after an entry with `count` operations was appended."""
-        self._returning.came(count, has_waited=self._has_waited)
+        self._expected_callers.came(count, has_waited=self._has_waited)
         self._has_waited = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def begin(self) -> None:
+    def begin_term(self) -> None:
         """Reset the batch delay for a new term."""
-        self._returning.count = 0
-        self.appended(0)
+        self._expected_callers.count = 0
+        self.on_entry_appended(0)
 
-    def _end(self) -> None:
+    def _on_delay_expired(self) -> None:
         self._timer, self._has_waited = None, True
-        self._look_again()
+        self._wake()

@@ -13,7 +13,7 @@ from typing import Final
 
 from holdfast.table.codec import Addressed, Encoded, encode_batch
 from holdfast.table.levels import LOWEST
-from holdfast_coordinator.node.batch_delay import Gathering
+from holdfast_coordinator.node.batch_delay import BatchDelay
 
 ELAPSED_MS_MAX: Final = 500
 """The most that one log entry may advance cluster time.
@@ -43,7 +43,7 @@ ENTRIES_IN_FLIGHT_MAX: Final = 4
 Enough to overlap a sync with a round trip, and few enough that batches grow with the load.
 """
 
-OFFERED_MAX: Final = 65_536
+QUEUED_OPERATIONS_MAX: Final = 65_536
 """The maximum number of operations queued at the leader.
 
 Each node limits its own outstanding operations, so only a faulty peer reaches this bound.
@@ -53,13 +53,13 @@ Each node limits its own outstanding operations, so only a faulty peer reaches t
 ORIGIN_BYTES_MAX: Final = 96
 """The maximum overhead per operation in an entry: node name (63 bytes), two counters and list headers."""
 
-HEAD_BYTES_MAX: Final = 64
+HEADER_BYTES_MAX: Final = 64
 """The maximum size of an entry or message excluding its operations."""
 
 
 def count_within_limit(operations: Iterable[Encoded], count_max: int) -> int:
     """Return how many leading operations fit into one message; the first always does."""
-    room = ENTRY_BYTES_MAX - HEAD_BYTES_MAX
+    room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
     count = 0
     for encoded in operations:
         room -= len(encoded) + ORIGIN_BYTES_MAX
@@ -81,41 +81,41 @@ class Batcher:
         self,
         clock_ns: Callable[[], int],
         wall_ms: Callable[[], int] = no_wall_clock,
-        look_again: Callable[[], None] = lambda: None,
+        wake: Callable[[], None] = lambda: None,
         applied: Callable[[str, int], int] = lambda node, boot: 0,
     ) -> None:
         """Create an empty batcher; `applied(node, boot)` returns the last sequence number known to be applied."""
-        self.gathering: Final = Gathering(look_again)
+        self.batch_delay: Final = BatchDelay(wake)
         self._clock_ns = clock_ns
         self._wall_ms = wall_ms
         self._applied = applied
         self.term = 0
         """The Raft term for which operations are being queued."""
-        self._offered: deque[Addressed] = deque()
-        self._offered_by: dict[str, tuple[int, int, int]] = {}
+        self._queue: deque[Addressed] = deque()
+        self._accepted_ranges: dict[str, tuple[int, int, int]] = {}
         """Each node's boot counter and the first and last sequence numbers accepted from it."""
         self._accounted_ns = 0
         self._stamped_ns = 0
         self._time_only_index = 0
-        self.rests_until_ns = 0
+        self.idle_until_ns = 0
         """The time before which no entry is due, because the queue is empty and the last entry is recent."""
 
     @property
     def backlog(self) -> int:
         """The number of operations waiting to be appended to the log."""
-        return len(self._offered)
+        return len(self._queue)
 
-    def begin(self, term: int) -> None:
+    def begin_term(self, term: int) -> None:
         """Start leading in `term`, with an empty queue and elapsed time counted from now."""
         self.term = term
-        self._offered.clear()
-        self._offered_by.clear()
-        self.gathering.begin()
+        self._queue.clear()
+        self._accepted_ranges.clear()
+        self.batch_delay.begin_term()
         self._accounted_ns = self._stamped_ns = self._clock_ns()
-        self.rests_until_ns = self._stamped_ns + TIME_PERIOD_MS * 1_000_000
+        self.idle_until_ns = self._stamped_ns + TIME_PERIOD_MS * 1_000_000
         self._time_only_index = 0
 
-    def offer(
+    def enqueue(
         self, node: str, boot: int, first_sequence: int, operations: Sequence[Encoded]
     ) -> None:
         """Queue a node's operations, numbered consecutively from `first_sequence`.
@@ -126,22 +126,22 @@ class Batcher:
         follower's operation 7. Time 1: it leads again and receives 8, before the follower knows the new term. Time 2:
         the follower resends both. Both must be queued, because 8 takes effect only after 7.
         """
-        last_boot, begun_with, last_sequence = self._offered_by.get(node, (0, 0, 0))
+        last_boot, first_accepted, last_sequence = self._accepted_ranges.get(node, (0, 0, 0))
         if boot < last_boot:
             return
-        if boot > last_boot or first_sequence < begun_with:
-            begun_with, last_sequence = first_sequence, first_sequence - 1
+        if boot > last_boot or first_sequence < first_accepted:
+            first_accepted, last_sequence = first_sequence, first_sequence - 1
         elif first_sequence > last_sequence + 1 and first_sequence <= self._applied(node, boot) + 1:
             last_sequence = first_sequence - 1  # the missing operations are already applied
         for sequence, operation in enumerate(operations, first_sequence):
             if sequence <= last_sequence:
                 continue
-            if sequence != last_sequence + 1 or len(self._offered) >= OFFERED_MAX:
+            if sequence != last_sequence + 1 or len(self._queue) >= QUEUED_OPERATIONS_MAX:
                 break
-            self._offered.append((node, boot, sequence, operation))
-            self.rests_until_ns = 0
+            self._queue.append((node, boot, sequence, operation))
+            self.idle_until_ns = 0
             last_sequence = sequence
-        self._offered_by[node] = (boot, begun_with, last_sequence)
+        self._accepted_ranges[node] = (boot, first_accepted, last_sequence)
 
     def next_entry(
         self,
@@ -159,17 +159,17 @@ class Batcher:
         without operations.
         """
         if term != self.term:
-            self.begin(term)
+            self.begin_term(term)
         now_ns = self._clock_ns()
-        if not self._offered:
+        if not self._queue:
             is_time = has_deadlines and now_ns - self._stamped_ns >= TIME_PERIOD_MS * 1_000_000
             due = is_time or raises
             # Allow only one uncommitted time-only entry. Without a quorum they would pile up.
             if not due or self._time_only_index > commit_index:
                 return None
             self._time_only_index = last_index + 1
-        elif last_index - commit_index >= ENTRIES_IN_FLIGHT_MAX or self.gathering.waits(
-            len(self._offered), now_ns - self._stamped_ns
+        elif last_index - commit_index >= ENTRIES_IN_FLIGHT_MAX or self.batch_delay.should_delay(
+            len(self._queue), now_ns - self._stamped_ns
         ):
             return None
         elapsed_ms = max(0, now_ns - self._accounted_ns) // 1_000_000
@@ -181,16 +181,16 @@ class Batcher:
         wall_ms = self._wall_ms()  # shown in the event log, never compared
 
         # The rule of `count_within_limit`, applied while dequeuing.
-        offered = self._offered
+        queue = self._queue
         operations: list[Addressed] = []
-        room = ENTRY_BYTES_MAX - HEAD_BYTES_MAX
-        while offered and len(operations) < OPERATIONS_PER_ENTRY_MAX:
-            room -= len(offered[0][3]) + ORIGIN_BYTES_MAX
+        room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
+        while queue and len(operations) < OPERATIONS_PER_ENTRY_MAX:
+            room -= len(queue[0][3]) + ORIGIN_BYTES_MAX
             if room < 0 and operations:
                 break
-            operations.append(offered.popleft())
+            operations.append(queue.popleft())
         if operations:
-            self.gathering.appended(len(operations))
-        if not offered:
-            self.rests_until_ns = now_ns + TIME_PERIOD_MS * 1_000_000
+            self.batch_delay.on_entry_appended(len(operations))
+        if not queue:
+            self.idle_until_ns = now_ns + TIME_PERIOD_MS * 1_000_000
         return encode_batch(level, term, elapsed_ms, operations, wall_ms)

@@ -29,10 +29,10 @@ def parameters(limits: Limits) -> dict[str, Any]:
     return {"limits": dataclasses.asdict(limits)}
 
 
-def limits_of(given: dict[str, Any]) -> Limits:
+def limits_of(serialized: dict[str, Any]) -> Limits:
     """Rebuild the lock table's limits from their serialized form in a snapshot job."""
-    quotas = tuple(Quota(**quota) for quota in given["quotas"])
-    return Limits(**{**given, "quotas": quotas})
+    quotas = tuple(Quota(**quota) for quota in serialized["quotas"])
+    return Limits(**{**serialized, "quotas": quotas})
 
 
 def inspect(path: Path) -> dict[str, object]:
@@ -63,8 +63,8 @@ class Replayer:
     The constructor raises `ValueError` for an unreadable snapshot.
     """
 
-    def __init__(self, given: dict[str, Any], payload: bytes | None) -> None:
-        limits = limits_of(given["limits"])
+    def __init__(self, serialized: dict[str, Any], payload: bytes | None) -> None:
+        limits = limits_of(serialized["limits"])
         self.machine = Machine(limits) if payload is None else Machine.restore(payload, limits)
 
     def apply(self, index: int, term: int, payload: bytes) -> None:
@@ -73,7 +73,9 @@ class Replayer:
         entry = decode_entry(payload)
         if entry is EMPTY_ENTRY:
             # The program was downgraded while the node ran. Skipping the entry would snapshot the wrong state.
-            raise ValueError(f"log entry {index} cannot be read by this version; install the version that the node is running")
+            raise ValueError(
+                f"log entry {index} cannot be read by this version; install the version that the node is running"
+            )
         self.machine.apply(entry)
 
     def snapshot(self) -> bytes:

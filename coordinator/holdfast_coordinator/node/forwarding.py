@@ -16,7 +16,7 @@ import msgspec
 from holdfast.table import encode_operation
 from holdfast.table.codec import Encoded, readable
 from holdfast_coordinator.node.batcher import count_within_limit
-from holdfast_coordinator.node.submissions import Awaited
+from holdfast_coordinator.node.submissions import FutureSubmission
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.batcher import Batcher
-    from holdfast_coordinator.node.submissions import Submissions
+    from holdfast_coordinator.node.submissions import SubmissionTracker
     from holdfast_coordinator.node.types import Unknown
     from holdfast_coordinator.raft.ports import EnginePort
 
@@ -65,7 +65,7 @@ class Forwarding:
         self,
         name: str,
         engine: EnginePort,
-        submissions: Submissions,
+        submissions: SubmissionTracker,
         batcher: Batcher,
         clock_ns: Callable[[], int],
     ) -> None:
@@ -76,8 +76,8 @@ class Forwarding:
         self._batcher = batcher
         self._clock_ns = clock_ns
         self._is_scheduled = False
-        self._scheduled_later: asyncio.TimerHandle | None = None
-        self._progress = (0, 0)
+        self._renewal_timer: asyncio.TimerHandle | None = None
+        self._oldest_outstanding = (0, 0)
         """The oldest outstanding operation as `(since_ns, sequence)`, used to detect stalled forwarding."""
 
     # -- the sender ------------------------------------------------------------------------------------
@@ -95,36 +95,36 @@ class Forwarding:
 
     def schedule_later(self) -> None:
         """Schedule forwarding after a short delay, so that session renewals are batched."""
-        if self._scheduled_later is None:
+        if self._renewal_timer is None:
             loop = asyncio.get_running_loop()
-            self._scheduled_later = loop.call_later(RENEWALS_GATHERED_MS / 1000, self.schedule)
+            self._renewal_timer = loop.call_later(RENEWALS_GATHERED_MS / 1000, self.schedule)
 
     def forward(self) -> None:
         """Assign sequence numbers to admitted operations and send all unsent operations to the leader."""
         self._is_scheduled = False
-        if self._scheduled_later is not None:
-            self._scheduled_later.cancel()
-            self._scheduled_later = None
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
+            self._renewal_timer = None
         leader = self.leader
         if leader is None:
             return
         submissions = self._submissions
         if submissions.admitted:
             known = submissions.last_sequence
-            operations = submissions.number_admitted()
+            operations = submissions.assign_sequences()
             if leader == self._name and submissions.forwarded == known:
                 # The leader usually has no older operations to forward, and need not split these into messages.
                 encoded = list(map(encode_operation, operations))
-                self._batcher.offer(leader, self._engine.boot, known + 1, encoded)
+                self._batcher.enqueue(leader, self._engine.boot, known + 1, encoded)
                 submissions.forwarded = submissions.last_sequence
                 return
         while submissions.forwarded < submissions.last_sequence:
-            first, operations = submissions.to_forward(OPERATIONS_PER_MESSAGE_MAX)
+            first, operations = submissions.next_unsent_batch(OPERATIONS_PER_MESSAGE_MAX)
             if not operations:
                 return
             encoded = list(map(encode_operation, operations))
             if leader == self._name:
-                self._batcher.offer(self._name, self._engine.boot, first, encoded)
+                self._batcher.enqueue(self._name, self._engine.boot, first, encoded)
                 submissions.forwarded = first + len(encoded) - 1
             elif (count := self._send(leader, first, encoded)) > 0:
                 submissions.forwarded = first + count - 1
@@ -142,8 +142,8 @@ class Forwarding:
 
         Internal operations are still bounded, because each submission causes at most two.
         """
-        submission = Awaited(operation, self._clock_ns())
-        self._submissions.number(submission)
+        submission = FutureSubmission(operation, self._clock_ns())
+        self._submissions.assign_sequence(submission)
         self.schedule()
         return submission.future
 
@@ -155,33 +155,35 @@ class Forwarding:
     def retry_stalled(self, now_ns: int) -> None:
         """Resend the outstanding operations if the oldest has made no progress for too long."""
         oldest = next(iter(self._submissions.outstanding), 0)
-        since_ns, oldest_before = self._progress
+        since_ns, oldest_before = self._oldest_outstanding
         if oldest != oldest_before or oldest == 0:
-            self._progress = (now_ns, oldest)
+            self._oldest_outstanding = (now_ns, oldest)
         elif now_ns - since_ns >= FORWARD_AGAIN_MS * 1_000_000:
-            self._progress = (now_ns, oldest)
+            self._oldest_outstanding = (now_ns, oldest)
             self._submissions.forward_again()
         if self._submissions.admitted or oldest:
             self.schedule()
 
     def stop(self) -> None:
         """Cancel the timer for delayed renewals."""
-        if self._scheduled_later is not None:
-            self._scheduled_later.cancel()
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
 
     # -- the leader ------------------------------------------------------------------------------------
 
-    def lead(self, term: int) -> None:
+    def begin_leading(self, term: int) -> None:
         """Reset the batcher if this node has just become the leader in `term`."""
         if self._batcher.term != term:
-            self._batcher.begin(term)
+            self._batcher.begin_term(term)
 
     def receive(self, peer: str, payload: bytes) -> None:
         """Queue the operations that `peer` forwarded to this leader, or raise `UnreadableMessage`."""
         try:
             _, boot, first_sequence, operations = _decode_message(payload)
         except (ValueError, RecursionError) as error:
-            raise UnreadableMessage(f"the operations forwarded by {peer} cannot be decoded") from error
-        self.lead(self._engine.term)
-        self._batcher.offer(peer, boot, first_sequence, [readable(each) for each in operations])
+            raise UnreadableMessage(
+                f"the operations forwarded by {peer} cannot be decoded"
+            ) from error
+        self.begin_leading(self._engine.term)
+        self._batcher.enqueue(peer, boot, first_sequence, [readable(each) for each in operations])
         self._engine.wake()

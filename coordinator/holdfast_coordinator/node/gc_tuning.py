@@ -18,7 +18,7 @@ At one collection per second, this gives one long pause every quarter of an hour
 """
 
 
-THRESHOLDS: Final = 5_000, 5, 3
+GC_THRESHOLDS: Final = 5_000, 5, 3
 """The garbage collector's generation thresholds, for `gc.set_threshold`.
 
 An HTTP request has about sixty objects, and hundreds are in progress. With the defaults (700, 10, 10), revisiting them
@@ -37,7 +37,7 @@ class Collector:
 
     def install(self) -> None:
         """Apply the garbage collector tuning; call once per process."""
-        gc.set_threshold(*THRESHOLDS)
+        gc.set_threshold(*GC_THRESHOLDS)
         gc.callbacks.append(self._on_collection)
 
     def remove(self) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.node")
 
 
-class Members:
+class MembershipView:
     """A node's cached view of the cluster membership.
 
     `addresses` gives each node's `(http, raft)` addresses until the engine knows the members. `book` supplies changed
@@ -44,9 +44,9 @@ class Members:
         self._seen: tuple[Member, ...] = ()
         self.revision = 0
         """A counter that increases with every membership change."""
-        self.ever = set(addresses)
+        self.names_ever_seen = set(addresses)
         """The names of all members since startup, including removed ones, where callers may still be waiting."""
-        self.has_own = True
+        self.includes_this_node = True
         """Whether this node is a member of the cluster."""
         self._levels = levels
 
@@ -55,7 +55,7 @@ class Members:
         """The version number (epoch) of the address configuration that this node uses."""
         return 0 if self.book is None else self.book.epoch
 
-    def look(self, engine: EnginePort) -> None:
+    def refresh(self, engine: EnginePort) -> None:
         """Update the member list from the Raft engine; cheap if nothing has changed."""
         members = engine.members
         if members is self._seen or not members:
@@ -66,9 +66,9 @@ class Members:
             (each.name, each.http, str(Address(*each.raft)), each.votes) for each in members
         ]
         names = [each.name for each in members]
-        self.ever.update(names)
-        self.has_own = self._name in names
-        self._levels.meet(names)
+        self.names_ever_seen.update(names)
+        self.includes_this_node = self._name in names
+        self._levels.set_members(names)
 
     def reload(self, engine: EnginePort) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
@@ -86,7 +86,7 @@ class Members:
 
     def status(self, engine: EnginePort, leader: str | None) -> Iterator[NodeStatus]:
         """Yield each member's addresses, role and replication progress."""
-        self.look(engine)
+        self.refresh(engine)
         for name, http, raft, votes in self._nodes:
             state: NodeState = "unreachable"
             if name == leader:
@@ -100,6 +100,6 @@ class Members:
         """Yield each peer's connection state and software version."""
         for name, *_ in self._nodes:
             if name != self._name:
-                said = self._levels.said_by(name)
-                version = (None, None) if said is None else (said.version, said.highest)
+                report = self._levels.get_report(name)
+                version = (None, None) if report is None else (report.version, report.highest)
                 yield PeerReport(name, name in connected, *version)

@@ -27,16 +27,20 @@ from holdfast.table.levels import HIGHEST, KNOWN, MEMBERS_CHANGE, needed
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
-from holdfast_coordinator.node.admission import Admission
+from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, AppliedTable
 from holdfast_coordinator.node.batcher import TIME_PERIOD_MS, Batcher, no_wall_clock
 from holdfast_coordinator.node.forwarding import Forwarding, UnreadableMessage
-from holdfast_coordinator.node.lag import LAG_MS_MAX, Lag
-from holdfast_coordinator.node.members import Members
-from holdfast_coordinator.node.orphans import Orphans
-from holdfast_coordinator.node.peer_levels import PeerLevels, Unreadable, is_words
+from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
+from holdfast_coordinator.node.members import MembershipView
+from holdfast_coordinator.node.orphans import OrphanCleaner
+from holdfast_coordinator.node.peer_levels import (
+    InvalidVersionReport,
+    PeerLevels,
+    is_version_report,
+)
 from holdfast_coordinator.node.report import NodeReport, Vitals
-from holdfast_coordinator.node.submissions import Awaited, Submissions
+from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from holdfast_coordinator.node.types import (
     AddressBook,
     AdminRefused,
@@ -44,7 +48,7 @@ from holdfast_coordinator.node.types import (
     Submission,
     Unknown,
     overloaded,
-    removed,
+    removed_node_refusal,
 )
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
@@ -108,21 +112,21 @@ class Node:
         steps_per_turn: int = STEPS_PER_TURN,
     ) -> None:
         self.name = name
-        self._table = AppliedTable(Machine(limits), self._applying, clock_ns, steps_per_turn)
-        self._awaited_at: set[str] = set()
+        self._table = AppliedTable(Machine(limits), self._apply_in_steps, clock_ns, steps_per_turn)
+        self._awaiting_peers: set[str] = set()
         """The other nodes whose callers are waiting for outcomes of the last applied entry."""
         self._clock_ns = clock_ns
         self._limits = limits
         self._cluster = cluster
         self._session_ref_key = hashlib.blake2b(session_ref_key, digest_size=32).digest()
         self._levels = PeerLevels(name, members, levels, __version__)
-        self._members = Members(name, members, addresses, self._levels)
-        self._submissions = Submissions()
-        self._admission = Admission()
+        self._members = MembershipView(name, members, addresses, self._levels)
+        self._submissions = SubmissionTracker()
+        self._admission = AdmissionController()
         self._housekeeping: asyncio.TimerHandle | None = None
         self.rejected_messages = 0
         self._leader_changes = 0
-        self._told_of_applies: dict[object, Callable[[], None]] = {}
+        self._apply_callbacks: dict[object, Callable[[], None]] = {}
         self.apply_observer: Callable[[float], None] | None = None
         """A callback that receives the time in seconds taken to apply each entry."""
         self.outcomes_observer: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
@@ -131,9 +135,9 @@ class Node:
         """A callback that supplies process health data for `report`."""
         self.engine = engine = engine_factory(self)
         self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied)
-        self._lag = Lag(engine)
+        self._lag = ReplicationLag(engine)
         self._forwarding = Forwarding(name, engine, self._submissions, self._batcher, clock_ns)
-        self._orphans = Orphans(name, engine, self._table, self._forwarding)
+        self._orphans = OrphanCleaner(name, engine, self._table, self._forwarding)
 
     # -- lifecycle -------------------------------------------------------------------------------------
 
@@ -154,7 +158,9 @@ class Node:
             *submissions.outstanding.values(),
             *submissions.waiting.values(),
         ):
-            submission.answer_once(Unknown("this node is stopping; retry on another node with the same request id"))
+            submission.respond_if_pending(
+                Unknown("this node is stopping; retry on another node with the same request id")
+            )
 
     # -- callers ---------------------------------------------------------------------------------------
 
@@ -164,10 +170,10 @@ class Node:
         `Refused` is definite; after `Unknown` the operation may still take effect. Cancel the call if the caller
         disconnects: its waiter is withdrawn, and a grant without a request id is released.
         """
-        refused = self._refused_at_once(operation, tenant)
+        refused = self._admit_or_refuse(operation, tenant)
         if refused is not None:
             return refused
-        submission = Awaited(operation, self._clock_ns())
+        submission = FutureSubmission(operation, self._clock_ns())
         self._submissions.admitted.append(submission)
         if isinstance(operation, RenewSession):
             self._forwarding.schedule_later()
@@ -182,43 +188,45 @@ class Node:
     @property
     def is_full(self) -> bool:
         """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
-        books = self._submissions
-        return not self._admission.has_room(books.in_flight, len(books.waiting))
+        pending = self._submissions
+        return not self._admission.has_capacity(pending.in_flight, len(pending.waiting))
 
     def turn_away(self, tenant: str = "") -> int | None:
         """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None."""
-        books, admission = self._submissions, self._admission
-        if admission.has_room(books.in_flight, len(books.waiting), tenant):
+        pending, admission = self._submissions, self._admission
+        if admission.has_capacity(pending.in_flight, len(pending.waiting), tenant):
             return None
         return admission.retry_after_ms(self._clock_ns(), tenant)
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
         """Submit a batch of one tenant's operations, delivering each outcome through its submission."""
-        now_ns, books = self._clock_ns(), self._submissions
+        now_ns, pending = self._clock_ns(), self._submissions
         admitted: Iterable[Submission] = submissions
-        is_plain = self._table.level == HIGHEST and self._members.has_own
-        in_flight = len(books.admitted) + len(books.outstanding)
-        if not is_plain or not self._admission.admits_all(
-            len(submissions), in_flight=in_flight, waiting=len(books.waiting), tenant=tenant
+        needs_only_capacity_check = (
+            self._table.level == HIGHEST and self._members.includes_this_node
+        )
+        in_flight = len(pending.admitted) + len(pending.outstanding)
+        if not needs_only_capacity_check or not self._admission.try_admit_batch(
+            len(submissions), in_flight=in_flight, waiting=len(pending.waiting), tenant=tenant
         ):
-            admitted = self._admitted_singly(submissions, tenant)
-        is_patient = True
+            admitted = self._admit_individually(submissions, tenant)
+        has_only_renewals = True
         for submission in admitted:
             submission.admitted_ns = now_ns
-            books.admitted.append(submission)
-            if is_patient and type(submission.operation) is not RenewSession:
-                is_patient = False
-        if is_patient:
+            pending.admitted.append(submission)
+            if has_only_renewals and type(submission.operation) is not RenewSession:
+                has_only_renewals = False
+        if has_only_renewals:
             self._forwarding.schedule_later()
         else:
             self._forwarding.schedule()
 
-    def _admitted_singly(
+    def _admit_individually(
         self, submissions: Sequence[Submission], tenant: str
     ) -> Iterator[Submission]:
         """Yield the submissions that pass admission control one by one, and refuse the others."""
         for submission in submissions:
-            refused = self._refused_at_once(submission.operation, tenant)
+            refused = self._admit_or_refuse(submission.operation, tenant)
             if refused is None:
                 yield submission
             else:
@@ -226,7 +234,7 @@ class Node:
 
     def abandon(self, submission: Submission) -> None:
         """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""
-        self._orphans.give_back(self._submissions.abandon(submission))
+        self._orphans.release_or_withdraw(self._submissions.abandon(submission))
 
     async def barrier(self) -> Refused | Unknown | None:
         """Wait until all previously acknowledged writes are applied here; return None, or the failure."""
@@ -255,15 +263,15 @@ class Node:
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
         """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
-        self._check_level_of_changes()
+        self._require_membership_change_support()
         await self.engine.add_member(Member(name, raft, http))
 
     async def remove_member(self, name: str) -> None:
         """Remove a node from the cluster, or raise `AdminRefused`."""
-        self._check_level_of_changes()
+        self._require_membership_change_support()
         await self.engine.remove_member(name)
 
-    def _check_level_of_changes(self) -> None:
+    def _require_membership_change_support(self) -> None:
         if self._table.level < MEMBERS_CHANGE:
             detail = "membership cannot change until every node of the cluster runs this version; see `holdfast doctor`"
             raise AdminRefused("conflict", detail)
@@ -284,15 +292,15 @@ class Node:
         key = self._session_ref_key
         return hashlib.blake2b(session.encode(), key=key, digest_size=8).hexdigest()
 
-    def on_applied(self, told: Callable[[], None]) -> Callable[[], None]:
+    def on_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback to run after each applied entry or snapshot, and return an unsubscribe function."""
         subscription = object()
-        self._told_of_applies[subscription] = told
+        self._apply_callbacks[subscription] = callback
 
-        def end() -> None:
-            self._told_of_applies.pop(subscription, None)
+        def unsubscribe() -> None:
+            self._apply_callbacks.pop(subscription, None)
 
-        return end
+        return unsubscribe
 
     @property
     def keeps_house(self) -> bool:
@@ -304,7 +312,7 @@ class Node:
     @property
     def lag_ms(self) -> int | None:
         """The time this node has been behind the leader's commit index, or None if it has never caught up."""
-        return self._lag.ms(self._clock_ns(), has_leader=self.leader is not None)
+        return self._lag.lag_ms(self._clock_ns(), has_leader=self.leader is not None)
 
     @property
     def is_ready(self) -> bool:
@@ -333,7 +341,7 @@ class Node:
 
     def report(self) -> NodeReport:
         """Return this node's diagnostic report: versions, peers and process health."""
-        own, engine = self._levels.own, self.engine
+        own, engine = self._levels.supported, self.engine
         return NodeReport(
             version=__version__,
             format_level=self._table.level,
@@ -349,22 +357,22 @@ class Node:
 
     def next_batch(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""
-        books, batcher = self._submissions, self._batcher
-        reached, highest = self._table.level, self._levels.own.highest
+        pending, batcher = self._submissions, self._batcher
+        reached, highest = self._table.level, self._levels.supported.highest
         if (  # return early when idle: this runs after every entry and in every engine round
-            not books.admitted
-            and books.forwarded >= books.last_sequence
+            not pending.admitted
+            and pending.forwarded >= pending.last_sequence
             and batcher.term == term
             and reached >= highest
-            and self._clock_ns() < batcher.rests_until_ns
+            and self._clock_ns() < batcher.idle_until_ns
         ):
             return None
         engine = self.engine
-        self._forwarding.lead(term)
+        self._forwarding.begin_leading(term)
         self._forwarding.forward()
         level = reached
         if reached < highest:
-            self._members.look(engine)
+            self._members.refresh(engine)
             level = max(reached, self._levels.common(engine.connected_peers))
         return batcher.next_entry(
             term,
@@ -378,15 +386,15 @@ class Node:
     def apply(self, index: int, term: int, payload: bytes) -> set[str] | Unfinished:
         """Apply a committed entry and return the peers that await its outcomes, or `UNFINISHED` if work remains."""
         table = self._table
-        if not table.go_on(index, payload):
+        if not table.apply_next_slice(index, payload):
             return UNFINISHED
         if self.apply_observer is not None:
-            self.apply_observer(table.seconds)
-        return self._awaited_at
+            self.apply_observer(table.last_apply_seconds)
+        return self._awaiting_peers
 
-    def _applying(self, index: int, payload: bytes) -> Steps:
+    def _apply_in_steps(self, index: int, payload: bytes) -> Steps:
         """Apply one entry to the lock table in steps, then deliver its outcomes to this node's callers."""
-        entry, own = decode_entry(payload), self._levels.own
+        entry, own = decode_entry(payload), self._levels.supported
         if entry is EMPTY_ENTRY or not own.lowest <= entry.level <= own.highest:
             # The entry passed its checksums, so a newer version wrote it. Skipping it would make this replica diverge.
             why_not = why_not_readable(payload, own) or (
@@ -395,33 +403,33 @@ class Node:
             raise EngineFailure(f"log entry {index} {why_not}")
         level = self._table.level
         outcomes: list[tuple[Origin, Outcome]] = []
-        yield from self._table.entering(entry, outcomes)
+        yield from self._table.mutate_in_steps(entry, outcomes)
         if self._table.level > level:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
-            self._batcher.gathering.answered(outcomes)
+            self._batcher.batch_delay.record_responses(outcomes)
         if self.outcomes_observer is not None:
             self.outcomes_observer(outcomes)
-        awaited_at = self._awaited_at = set()
-        name, boot, books = self.name, 0, self._submissions
+        awaiting_peers = self._awaiting_peers = set()
+        name, boot, pending = self.name, 0, self._submissions
         for number, (origin, outcome) in enumerate(outcomes):
             if origin.node != name:
-                awaited_at.add(origin.node)
+                awaiting_peers.add(origin.node)
                 continue
             boot = boot or self.engine.boot
             if origin.boot == boot:
-                submission = books.outstanding.get(origin.sequence)
+                submission = pending.outstanding.get(origin.sequence)
                 if submission is None or submission.is_answered or type(outcome) is Queued:
-                    orphan = books.settle(origin.sequence, outcome)
+                    orphan = pending.record_outcome(origin.sequence, outcome)
                     if orphan is not None:
-                        self._orphans.give_back(orphan)
+                        self._orphans.release_or_withdraw(orphan)
                 else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
-                    del books.outstanding[origin.sequence]
+                    del pending.outstanding[origin.sequence]
                     submission.answer(outcome)
                 if number >= ANSWERS_AT_ONCE:
                     yield
-        for told in self._told_of_applies.values():
-            told()
+        for callback in self._apply_callbacks.values():
+            callback()
 
     def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         """Replace the lock table, in steps, with the snapshot taken at entry `index`.
@@ -430,23 +438,27 @@ class Node:
         retry with the same request id returns the real outcome.
         """
         machine = yield from Machine.restoring(payload, self._limits)
-        if (why_not := self._levels.own.why_not(machine.level)) is not None:
+        if (why_not := self._levels.supported.why_not(machine.level)) is not None:
             raise EngineFailure(f"the snapshot of entry {index} {why_not}")
         self._table.replace(machine)
         boot = self.engine.boot
-        skipped, orphans = self._submissions.skip(
+        skipped, orphans = self._submissions.reconcile_with_snapshot(
             machine.last_sequence(self.name, boot),
             lambda sequence: machine.is_waiting(Origin(self.name, boot, sequence)),
         )
         for submission in skipped:
-            submission.answer_once(Unknown("this node was behind and caught up from a snapshot, so the outcome is unknown; retry with the same "
-"request id"))
-            self._orphans.release_unseen(submission)
+            submission.respond_if_pending(
+                Unknown(
+                    "this node was behind and caught up from a snapshot, so the outcome is unknown; retry with the same "
+                    "request id"
+                )
+            )
+            self._orphans.release_undelivered_grant(submission)
         for orphan in orphans:
-            self._orphans.give_back(orphan)
+            self._orphans.release_or_withdraw(orphan)
         log.info("state_taken_over", index=index, term=term, unknown_outcomes=len(skipped))
-        for told in self._told_of_applies.values():
-            told()
+        for callback in self._apply_callbacks.values():
+            callback()
 
     def on_message(self, peer: str, payload: bytes) -> None:
         """Handle a peer's version report or forwarded operations.
@@ -454,28 +466,28 @@ class Node:
         A node that is not the leader drops the operations, and the peer resends them to the next leader.
         """
         try:
-            if is_words(payload):
-                self._hear(peer, payload)
+            if is_version_report(payload):
+                self._on_version_report(peer, payload)
             elif self.engine.is_leader:
                 self._forwarding.receive(peer, payload)
-        except (Unreadable, UnreadableMessage):
+        except (InvalidVersionReport, UnreadableMessage):
             self.rejected_messages += 1
             log.warning("peer_message_rejected", peer=peer)
 
-    def _hear(self, peer: str, payload: bytes) -> None:
-        said = self._levels.heard(peer, payload)
-        own = self._levels.own
-        if said.level > own.highest:
-            raise EngineFailure(f"the log of {peer} {own.why_not(said.level)}")
-        if said.highest < self._table.level:
-            log.warning("peer_is_too_old", peer=peer, version=said.version, knows=said.highest)
+    def _on_version_report(self, peer: str, payload: bytes) -> None:
+        report = self._levels.record_report(peer, payload)
+        own = self._levels.supported
+        if report.level > own.highest:
+            raise EngineFailure(f"the log of {peer} {own.why_not(report.level)}")
+        if report.highest < self._table.level:
+            log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
         if self.engine.is_leader:
             self.engine.wake()
 
     def on_peer_connected(self, peer: str) -> None:
         """Send a version report to a newly connected peer, and resend outstanding operations if it is the leader."""
         self._levels.connected(peer)
-        self.engine.send(peer, self._levels.words(self._table.level))
+        self.engine.send(peer, self._levels.encode_report(self._table.level))
         if peer == self.leader:
             self._forwarding.forward_again()
 
@@ -490,37 +502,41 @@ class Node:
             # The first operation of a new boot withdraws the previous process's waiters that have no request id.
             forwarding.propose(Barrier())
         if leader == self.name:
-            forwarding.lead(term)
+            forwarding.begin_leading(term)
         forwarding.forward_again()
         if leader is None:
-            self._answer_overdue()
+            self._time_out_requests()
 
     # -- internals -------------------------------------------------------------------------------------
 
-    def _refused_at_once(self, operation: Operation, tenant: str) -> Refused | None:
+    def _admit_or_refuse(self, operation: Operation, tenant: str) -> Refused | None:
         """Admit an operation and return None, or return the refusal that keeps it out of the log."""
-        if not self._members.has_own:
-            return removed(self.name)
+        if not self._members.includes_this_node:
+            return removed_node_refusal(self.name)
         if needed(operation) > self._table.level:
-            return self._refuse_below_level(operation)
-        books, admission = self._submissions, self._admission
-        waiting = len(books.waiting)
-        if admission.admits(operation, in_flight=books.in_flight, waiting=waiting, tenant=tenant):
+            return self._refuse_until_upgraded(operation)
+        pending, admission = self._submissions, self._admission
+        waiting = len(pending.waiting)
+        if admission.try_admit(
+            operation, in_flight=pending.in_flight, waiting=waiting, tenant=tenant
+        ):
             return None
         wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
         return overloaded(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
 
-    def _refuse_below_level(self, operation: Operation) -> Refused:
+    def _refuse_until_upgraded(self, operation: Operation) -> Refused:
         """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""
         level = needed(operation)
-        detail = ("this operation is unavailable until every node of the cluster runs this version (format level "
-f"{level}); see `holdfast doctor`")
+        detail = (
+            "this operation is unavailable until every node of the cluster runs this version (format level "
+            f"{level}); see `holdfast doctor`"
+        )
         common = self._levels.common(self.engine.connected_peers)
         # A new cluster raises its level when its last node connects. Only an acquire waits for that; a release must
         # free its lock now.
         awaits_peer = common == 0 and isinstance(operation, Acquire)
         may_rise = not self.is_ready or common >= level or awaits_peer
-        is_retryable = may_rise and self._levels.own.highest >= level
+        is_retryable = may_rise and self._levels.supported.highest >= level
         return Refused("no_leader" if is_retryable else "conflict", detail)
 
     def _last_applied(self, node: str, boot: int) -> int:
@@ -540,33 +556,35 @@ f"{level}); see `holdfast doctor`")
             reason = "the leader is disconnected"
         log.warning("leader_lost", leader=before, term=term, reason=reason)
 
-    def keep_house(self) -> None:
+    def run_housekeeping(self) -> None:
         """Run the periodic tasks: sample lag and load, time out requests, resend operations and advance time.
 
         Called four times a second.
         """
         now_ns = self._clock_ns()
         engine = self.engine
-        self._lag.look(now_ns, has_leader=self.leader is not None)
-        books = self._submissions
-        self._admission.look(now_ns, applied=books.settled, oldest_ns=books.oldest_ns)
-        self._answer_overdue()
+        self._lag.record_sample(now_ns, has_leader=self.leader is not None)
+        pending = self._submissions
+        self._admission.record_sample(
+            now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
+        )
+        self._time_out_requests()
         self._forwarding.retry_stalled(now_ns)
         if engine.is_leader:
-            self._orphans.withdraw_for_disconnected(self._members.ever, now_ns)
+            self._orphans.withdraw_for_disconnected(self._members.names_ever_seen, now_ns)
             engine.wake()
         else:
-            self._orphans.follow()
+            self._orphans.reset_disconnect_times()
 
-    def _answer_overdue(self) -> None:
+    def _time_out_requests(self) -> None:
         """Time out overdue requests, or all requests if this node was removed and so applies no more entries."""
-        self._members.look(self.engine)
-        now_ns = self._clock_ns() if self._members.has_own else END_OF_TIME_NS
-        for orphan in self._submissions.answer_overdue(now_ns):
-            self._orphans.give_back(orphan)
+        self._members.refresh(self.engine)
+        now_ns = self._clock_ns() if self._members.includes_this_node else END_OF_TIME_NS
+        for orphan in self._submissions.time_out_overdue(now_ns):
+            self._orphans.release_or_withdraw(orphan)
 
     def _on_timer(self) -> None:
-        self.keep_house()
+        self.run_housekeeping()
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(TIME_PERIOD_MS / 1000, self._on_timer)
 

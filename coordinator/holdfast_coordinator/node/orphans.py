@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.applied_table import AppliedTable
     from holdfast_coordinator.node.forwarding import Forwarding
-    from holdfast_coordinator.node.submissions import Orphan
+    from holdfast_coordinator.node.submissions import OrphanedAcquire
     from holdfast_coordinator.node.types import Submission, Unknown
     from holdfast_coordinator.raft.ports import EnginePort
 
@@ -38,7 +38,7 @@ WITHDRAWALS_PER_ROUND_MAX: Final = 1_000
 """The maximum number of a dead node's waiters withdrawn at once, so that other callers are still served."""
 
 
-class Orphans:
+class OrphanCleaner:
     """The component that releases the grants and withdraws the waiters of disconnected callers."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Orphans:
         self._disconnected_since_ns: dict[str, int] = {}
         self._withdrawals: list[asyncio.Future[Outcome | Unknown]] = []
 
-    def give_back(self, orphan: Orphan | None) -> None:
+    def release_or_withdraw(self, orphan: OrphanedAcquire | None) -> None:
         """Release the grant or withdraw the waiter that a disconnected caller left, if any."""
         if orphan is None:
             return
@@ -61,7 +61,7 @@ class Orphans:
             sequence = orphan.submission.sequence
             self._forwarding.propose(Withdraw(self._name, self._engine.boot, sequence))
 
-    def release_unseen(self, submission: Submission) -> None:
+    def release_undelivered_grant(self, submission: Submission) -> None:
         """Release any lock granted to an acquire without a request id whose outcome was skipped by a snapshot."""
         operation = submission.operation
         if not isinstance(operation, Acquire) or operation.request_id is not None:
@@ -81,10 +81,10 @@ class Orphans:
 
         If such a node is still alive, its callers receive a refusal.
         """
-        away = set(members) - self._engine.connected_peers - {self._name}
+        disconnected = set(members) - self._engine.connected_peers - {self._name}
         since_ns = self._disconnected_since_ns
-        self._disconnected_since_ns = {name: since_ns.get(name, now_ns) for name in away}
-        if not (dead := frozenset(self._dead(now_ns))):
+        self._disconnected_since_ns = {name: since_ns.get(name, now_ns) for name in disconnected}
+        if not (dead := frozenset(self._dead_peers(now_ns))):
             return
         if not all(future.done() for future in self._withdrawals) or not self._table.is_whole:
             return  # retried in the next housekeeping round
@@ -93,11 +93,11 @@ class Orphans:
         )
         self._withdrawals = [self._forwarding.propose(Withdraw(*waiter)) for waiter in waiters]
 
-    def _dead(self, now_ns: int) -> Iterable[str]:
+    def _dead_peers(self, now_ns: int) -> Iterable[str]:
         for name, since_ns in self._disconnected_since_ns.items():
             if now_ns - since_ns >= PEER_DISCONNECTED_MS * 1_000_000:
                 yield name
 
-    def follow(self) -> None:
+    def reset_disconnect_times(self) -> None:
         """Forget the peers' disconnection times, which only the leader tracks."""
         self._disconnected_since_ns.clear()

@@ -36,7 +36,7 @@ VERSION_CHARS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class VersionReport:
     """A peer's software version, its range of supported log format levels, and the level it has applied."""
 
     lowest: int
@@ -45,7 +45,7 @@ class Said:
     version: str
 
 
-class Unreadable(ValueError):
+class InvalidVersionReport(ValueError):
     """A peer's message could not be decoded as a version report."""
 
 
@@ -53,19 +53,19 @@ class PeerLevels:
     """The tracker of which log format levels each cluster member supports."""
 
     def __init__(self, node: str, members: Iterable[str], own: Levels, version: str) -> None:
-        self.own = own
+        self.supported = own
         self._node = node
         self._others = tuple(sorted(set(members) - {node}))
         self._version = version
-        self._said: dict[str, Said] = {}
+        self._reports: dict[str, VersionReport] = {}
 
-    def meet(self, members: Iterable[str]) -> None:
+    def set_members(self, members: Iterable[str]) -> None:
         """Replace the set of members whose support is needed to raise the format level."""
         self._others = tuple(sorted(set(members) - {self._node}))
 
-    def words(self, level: int) -> bytes:
+    def encode_report(self, level: int) -> bytes:
         """Encode this node's version report, given the format level of its applied log."""
-        own = self.own
+        own = self.supported
         packed: bytes = msgpack.packb(
             [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]
         )
@@ -73,42 +73,48 @@ class PeerLevels:
 
     def connected(self, peer: str) -> None:
         """Discard a peer's version report, because the peer has reconnected."""
-        self._said.pop(peer, None)
+        self._reports.pop(peer, None)
 
-    def heard(self, peer: str, payload: bytes) -> Said:
+    def record_report(self, peer: str, payload: bytes) -> VersionReport:
         """Decode, store and return a peer's version report, or raise `InvalidVersionReport`."""
-        self._said[peer] = said = decode(payload)
-        return said
+        self._reports[peer] = report = decode_version_report(payload)
+        return report
 
-    def said_by(self, peer: str) -> Said | None:
+    def get_report(self, peer: str) -> VersionReport | None:
         """Return the peer's latest version report, or None."""
-        return self._said.get(peer)
+        return self._reports.get(peer)
 
     def common(self, connected: Collection[str]) -> int:
         """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
-        highest = self.own.highest
+        highest = self.supported.highest
         for peer in self._others:
-            said = self._said.get(peer)
-            if said is None or peer not in connected:
+            report = self._reports.get(peer)
+            if report is None or peer not in connected:
                 return 0
-            highest = min(highest, said.highest)
+            highest = min(highest, report.highest)
         return highest
 
 
-def is_words(payload: bytes) -> bool:
+def is_version_report(payload: bytes) -> bool:
     """Return whether a peer's message is tagged as a version report, without decoding it."""
     return payload[1:2] == bytes((MESSAGE_VERSION,))
 
 
-def decode(payload: bytes) -> Said:
+def decode_version_report(payload: bytes) -> VersionReport:
     """Decode a version report, ignoring fields added by later versions, or raise `InvalidVersionReport`."""
     try:
         kind, lowest, highest, level, version, *_ = msgpack.unpackb(payload)
     except (ValueError, TypeError, msgpack.UnpackException):
-        raise Unreadable("a peer's version report must be an array of at least five fields") from None
+        raise InvalidVersionReport(
+            "a peer's version report must be an array of at least five fields"
+        ) from None
     for number in (lowest, highest, level):
         if type(number) is not int or not 1 <= number <= LEVEL_MAX:
-            raise Unreadable(f"the format levels in a peer's version report must be integers from 1 to {LEVEL_MAX}")
+            raise InvalidVersionReport(
+                f"the format levels in a peer's version report must be integers from 1 to {LEVEL_MAX}"
+            )
     if kind != MESSAGE_VERSION or type(version) is not str or len(version) > VERSION_CHARS_MAX:
-        raise Unreadable("a peer's version report has an invalid message tag or version string")
-    return Said(lowest, highest, level, version)
+        raise InvalidVersionReport(
+            "a peer's version report has an invalid message tag or version string"
+        )
+    return VersionReport(lowest, highest, level, version)

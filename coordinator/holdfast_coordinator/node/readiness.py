@@ -23,8 +23,8 @@ def why_not_ready(node: NodePort) -> str | None:
     status = node.status()
     if status.leader is None:
         unreachable = [each.name for each in status.nodes if each.state == "unreachable"]
-        alone = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""
-        return f"no leader is known{alone}"
+        suffix = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""
+        return f"no leader is known{suffix}"
     lag_ms = node.lag_ms
     if lag_ms is None:
         return f"catching up: {status.applied_index} entries applied, {status.commit_index} known to be committed"
@@ -34,12 +34,16 @@ def why_not_ready(node: NodePort) -> str | None:
 def sentence(node: NodePort) -> str:
     """Describe the node's state in one line, such as `leader in term 7, serving`."""
     status = node.status()
-    role = "leader" if status.leader == status.node else f"follower of {status.leader or 'an unknown leader'}"
+    role = (
+        "leader"
+        if status.leader == status.node
+        else f"follower of {status.leader or 'an unknown leader'}"
+    )
     why = why_not_ready(node)
     return f"{role} in term {status.term}, {'serving' if why is None else f'not ready: {why}'}"
 
 
-LOOK_SECONDS: Final = 0.25
+POLL_INTERVAL_SECONDS: Final = 0.25
 """The interval between readiness checks, equal to the node's housekeeping interval."""
 
 
@@ -53,15 +57,15 @@ class ReadinessLog:
 
     def start(self) -> None:
         """Check the node's readiness now and then periodically."""
-        self.look()
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self.start)
+        self.log_if_changed()
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_SECONDS, self.start)
 
     def stop(self) -> None:
         """Stop the periodic readiness checks."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def look(self) -> None:
+    def log_if_changed(self) -> None:
         """Log the node's readiness if it changed since the last check."""
         ready = self._node.is_ready
         if ready == self._was_ready:

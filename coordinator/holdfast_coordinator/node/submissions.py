@@ -31,7 +31,7 @@ UNKNOWN_AFTER_MS: Final = 5_000
 """How long a caller waits for its operation to be applied before it gets `unknown_outcome`."""
 
 
-class Awaited(Submission):
+class FutureSubmission(Submission):
     """A submitted operation whose outcome is delivered through an asyncio future."""
 
     __slots__ = ("future",)
@@ -58,7 +58,7 @@ class Awaited(Submission):
 
 
 @dataclass(slots=True)
-class Orphan:
+class OrphanedAcquire:
     """A grant or queued acquire left behind by a disconnected caller, which the node must undo."""
 
     submission: Submission
@@ -66,7 +66,7 @@ class Orphan:
 
 
 @dataclass(slots=True)
-class Submissions:
+class SubmissionTracker:
     """A node's pending operations, each in exactly one of `admitted`, `outstanding` and `waiting`."""
 
     admitted: deque[Submission] = field(default_factory=deque)
@@ -81,22 +81,22 @@ class Submissions:
         return len(self.admitted) + len(self.outstanding)
 
     @property
-    def settled(self) -> int:
+    def applied_count(self) -> int:
         """The number of this node's operations applied since it started."""
         return self.last_sequence - len(self.outstanding)
 
     @property
-    def oldest_ns(self) -> int | None:
+    def oldest_admitted_ns(self) -> int | None:
         """The admission time of the oldest forwarded but unapplied operation, or None."""
         oldest = next(iter(self.outstanding.values()), None)
         return None if oldest is None else oldest.admitted_ns
 
-    def number(self, submission: Submission) -> None:
+    def assign_sequence(self, submission: Submission) -> None:
         """Assign the next sequence number to an internal operation and mark it as outstanding."""
         self.last_sequence = submission.sequence = self.last_sequence + 1
         self.outstanding[submission.sequence] = submission
 
-    def number_admitted(self) -> list[Operation]:
+    def assign_sequences(self) -> list[Operation]:
         """Assign sequence numbers to the admitted operations and return them, dropping those of disconnected callers."""
         sequence = self.last_sequence
         operations = []
@@ -114,7 +114,7 @@ class Submissions:
         """Mark all outstanding operations as unsent, so that they are forwarded again."""
         self.forwarded = 0
 
-    def to_forward(self, count_max: int) -> tuple[int, list[Operation]]:
+    def next_unsent_batch(self, count_max: int) -> tuple[int, list[Operation]]:
         """Return the first sequence number and the operations of the next batch to send to the leader."""
         outstanding = self.outstanding
         if self.forwarded >= self.last_sequence or not outstanding:
@@ -132,7 +132,7 @@ class Submissions:
             else:
                 return first, operations
 
-    def settle(self, sequence: int, outcome: Outcome) -> Orphan | None:
+    def record_outcome(self, sequence: int, outcome: Outcome) -> OrphanedAcquire | None:
         """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
 
         Return the grant or waiter to undo if the caller has disconnected.
@@ -142,7 +142,7 @@ class Submissions:
             if submission is None:
                 return None
             self.waiting[sequence] = submission
-            return Orphan(submission) if submission.abandoned else None
+            return OrphanedAcquire(submission) if submission.abandoned else None
         if submission is None:
             submission = self.waiting.pop(sequence, None)
         if submission is None:
@@ -150,13 +150,13 @@ class Submissions:
         if not submission.is_answered:
             submission.answer(outcome)
             return None
-        if isinstance(outcome, Granted) and submission.acquire_without_request_id:
-            return Orphan(submission, outcome)
+        if isinstance(outcome, Granted) and submission.is_acquire_without_request_id:
+            return OrphanedAcquire(submission, outcome)
         return None
 
-    def skip(
+    def reconcile_with_snapshot(
         self, last_sequence: int, is_waiting: Callable[[int], bool]
-    ) -> tuple[list[Submission], list[Orphan]]:
+    ) -> tuple[list[Submission], list[OrphanedAcquire]]:
         """Reconcile the pending operations with an installed snapshot that covers those up to `last_sequence`.
 
         A snapshot holds no outcomes. An acquire that is still queued in it continues to wait normally.
@@ -168,33 +168,37 @@ class Submissions:
         for submission in contained:
             self.waiting[submission.sequence] = self.outstanding.pop(submission.sequence)
         orphans = [
-            Orphan(submission)
+            OrphanedAcquire(submission)
             for submission in contained
             if submission.abandoned and is_waiting(submission.sequence)
         ]
         ended = [sequence for sequence in self.waiting if not is_waiting(sequence)]
         return [self.waiting.pop(sequence) for sequence in ended], orphans
 
-    def abandon(self, submission: Submission) -> Orphan | None:
+    def abandon(self, submission: Submission) -> OrphanedAcquire | None:
         """Mark a submission's caller as disconnected, and return any waiter or unreceived grant to undo."""
         submission.abandoned = True
         outcome = submission.taken
         if outcome is not None:
-            if isinstance(outcome, Granted) and submission.acquire_without_request_id:
-                return Orphan(submission, outcome)
+            if isinstance(outcome, Granted) and submission.is_acquire_without_request_id:
+                return OrphanedAcquire(submission, outcome)
             return None
-        return Orphan(submission) if submission.sequence in self.waiting else None
+        return OrphanedAcquire(submission) if submission.sequence in self.waiting else None
 
-    def answer_overdue(self, now_ns: int) -> list[Orphan]:
+    def time_out_overdue(self, now_ns: int) -> list[OrphanedAcquire]:
         """Time out overdue submissions and return the waiters that the node must withdraw."""
         refused_ns = now_ns - NO_LEADER_AFTER_MS * 1_000_000
         while self.admitted and self.admitted[0].admitted_ns <= refused_ns:
             refusal = Refused("no_leader", "the cluster has no leader that this node can reach")
-            self.admitted.popleft().answer_once(refusal)
+            self.admitted.popleft().respond_if_pending(refusal)
         unknown_ns = now_ns - UNKNOWN_AFTER_MS * 1_000_000
         for submission in self.outstanding.values():
             if submission.admitted_ns <= unknown_ns:
-                submission.answer_once(Unknown("timed out waiting for the operation to commit; retry with the same request id"))
+                submission.respond_if_pending(
+                    Unknown(
+                        "timed out waiting for the operation to commit; retry with the same request id"
+                    )
+                )
                 submission.abandoned = True
         orphans = []
         for submission in self.waiting.values():
@@ -203,7 +207,11 @@ class Submissions:
             overdue = submission.admitted_ns <= unknown_ns - wait_ms * 1_000_000
             if overdue and not submission.abandoned:
                 # Keep it in `waiting`: a grant may precede the withdrawal in the log, and must then be released.
-                submission.answer_once(Unknown("timed out waiting for the result of a queued acquire; retry with the same request id"))
+                submission.respond_if_pending(
+                    Unknown(
+                        "timed out waiting for the result of a queued acquire; retry with the same request id"
+                    )
+                )
                 submission.abandoned = True
-                orphans.append(Orphan(submission))
+                orphans.append(OrphanedAcquire(submission))
         return orphans

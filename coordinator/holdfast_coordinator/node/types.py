@@ -70,7 +70,7 @@ class Submission:
         """Deliver the outcome to the caller; called at most once, and must be fast and not raise."""
         raise NotImplementedError
 
-    def answer_once(self, outcome: Outcome | Unknown) -> None:
+    def respond_if_pending(self, outcome: Outcome | Unknown) -> None:
         """Deliver the outcome unless the caller already has a response or has disconnected."""
         if not self.is_answered:
             self.answer(outcome)
@@ -81,7 +81,7 @@ class Submission:
         return None
 
     @property
-    def acquire_without_request_id(self) -> bool:
+    def is_acquire_without_request_id(self) -> bool:
         """Whether the operation is an acquire without a request id, which its caller cannot safely retry."""
         return isinstance(self.operation, Acquire) and self.operation.request_id is None
 
@@ -92,7 +92,7 @@ def overloaded(retry_after_ms: int) -> Overloaded:
     return Overloaded("overloaded", detail, retry_after_ms=retry_after_ms)
 
 
-def removed(name: str) -> Overloaded:
+def removed_node_refusal(name: str) -> Overloaded:
     """Build the refusal by which a removed node sends callers to another node immediately."""
     detail = f"{name} was removed from the cluster; retry on another node"
     return Overloaded("no_leader", detail, retry_after_ms=0)
@@ -237,13 +237,13 @@ class NodePort(Protocol):
     async def open_backup(self) -> tuple[bytes, PayloadReader]:
         """Return the header and payload reader of a snapshot of all applied entries, or raise `AdminRefused`."""
 
-    def on_applied(self, told: Callable[[], None]) -> Callable[[], None]:
+    def on_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback to run after each applied entry or snapshot, and return an unsubscribe function.
 
         The callback must be fast and must not raise.
         """
 
-    def status(self) -> ClusterStatus: 
+    def status(self) -> ClusterStatus:
         """Return this node's current view of the cluster."""
 
     @property

@@ -40,13 +40,13 @@ class VitalSigns:
         self._stalls = stalls
         self._syncs: deque[float] = deque(maxlen=SYNCS_KEPT)
 
-    def observing(self, also: Callable[[float], None]) -> Callable[[float], None]:
+    def observing(self, observer: Callable[[float], None]) -> Callable[[float], None]:
         """Return a callback that records each disk sync's duration and passes it on to `observer`."""
         keep = self._syncs.append
 
         def observe(seconds: float) -> None:
             keep(seconds)
-            also(seconds)
+            observer(seconds)
 
         return observe
 
@@ -54,7 +54,7 @@ class VitalSigns:
         """Collect the current health data, reading the certificate files and free disk space."""
         return Vitals(
             syncs=sync_times(self._syncs),
-            certificates=tuple(_certificate(use, file) for use, file in self._files),
+            certificates=tuple(_inspect_certificate(use, file) for use, file in self._files),
             settings=self._settings,
             disk_free_bytes=_free_bytes(self._data_dir),
             stalls=self._stalls(),
@@ -90,10 +90,10 @@ def settings_of(config: ClusterConfig) -> dict[str, str]:
         "timing": f"heartbeat {timing.heartbeat_ms} ms, election {timing.election_ms_min} to {timing.election_ms_max} ms",
         "raft_tls": "off" if config.raft_tls is None else "on",
         "http_tls": "off" if config.http_tls is None else "on",
-        "access": "off" if config.access is None else _short(repr(config.access)),
+        "access": "off" if config.access is None else _short_digest(repr(config.access)),
         "epoch": str(config.epoch),
-        "http_limits": _short(http_limits),
-        "rates": _short(rates),
+        "http_limits": _short_digest(http_limits),
+        "rates": _short_digest(rates),
         "format_level_max": str(config.format_level_max),
     }
 
@@ -109,15 +109,17 @@ def sync_times(seconds: Sequence[float]) -> SyncTimes:
     )
 
 
-def _short(text: str) -> str:
+def _short_digest(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def _certificate(use: str, file: Path) -> CertificateReport:
+def _inspect_certificate(use: str, file: Path) -> CertificateReport:
     try:
         return CertificateReport(use, str(file), not_after_ms(file))
     except OSError as error:
-        return CertificateReport(use, str(file), None, error.strerror or "the certificate file cannot be read")
+        return CertificateReport(
+            use, str(file), None, error.strerror or "the certificate file cannot be read"
+        )
     except ValueError as error:
         return CertificateReport(use, str(file), None, str(error))
 

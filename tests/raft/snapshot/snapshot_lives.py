@@ -13,7 +13,7 @@ import msgpack
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message, decode, encode
-from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, cut_journal
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
 from holdfast_coordinator.raft.snapshot.compactor import Job, compact
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
@@ -147,14 +147,14 @@ class Life:
         """What the compactor process and its parent do, step by step, on this disk."""
         job = self.job()
         info = compact(self.directory.files, job, replayer)
-        self.adopt(job, info, keep)
+        self.commit_temporary(job, info, keep)
         return info
 
-    def adopt(self, job: Job, info: SnapshotInfo, keep: int = KEEP) -> None:
-        self.store.adopt(job.output, info)
+    def commit_temporary(self, job: Job, info: SnapshotInfo, keep: int = KEEP) -> None:
+        self.store.commit_temporary(job.output, info)
         config = CompactionConfig(command=(), keep_entries=keep)
-        cut_journal(self.kernel, self.journal, info.index, config)
-        self.store.drop_older()
+        trim_journal(self.kernel, self.journal, info.index, config)
+        self.store.remove_older_snapshots()
 
 
 class Nodes:

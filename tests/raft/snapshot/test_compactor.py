@@ -23,15 +23,15 @@ from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
     Compactor,
-    is_due,
-    tail_start,
+    first_retained_index,
+    is_snapshot_due,
 )
-from holdfast_coordinator.raft.snapshot.compactor import EXIT_ABANDONED, Job, compact
+from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE, Job, compact
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore, describe
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import Missing, read_committed
+from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.testing.memory_disk import Step
 
@@ -96,7 +96,7 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             made = SnapshotInfo(said["index"], said["term"], said["length"], digest)
         else:
             made = compact(directory.files, job, machine_compaction.Replayer)
-        store.adopt(job.output, made)
+        store.commit_temporary(job.output, made)
         payload = store.load(made.index)[1]
         assert Machine.restore(payload, limits).state_hash() == machine.state_hash()
         assert payload == machine.snapshot()
@@ -165,7 +165,7 @@ def test_a_journal_that_does_not_hold_what_was_asked_for_gives_nothing(
 ) -> None:
     life = Life(MemoryDisk())
     life.propose(*(b"%d" % number for number in range(9)))
-    with pytest.raises(Missing):
+    with pytest.raises(EntriesUnavailable):
         read_committed(
             life.directory.files,
             bytes.fromhex(life.directory.id),
@@ -191,19 +191,19 @@ def test_a_gap_behind_the_base_is_noticed() -> None:
 
 def test_a_snapshot_is_due_after_so_many_entries_or_bytes() -> None:
     config = CompactionConfig(command=(), after_entries=100, after_bytes=1000)
-    assert not is_due(config, entries=99, size=999)
-    assert is_due(config, entries=100, size=0)
-    assert is_due(config, entries=1, size=1000)
+    assert not is_snapshot_due(config, entries=99, size=999)
+    assert is_snapshot_due(config, entries=100, size=0)
+    assert is_snapshot_due(config, entries=1, size=1000)
 
 
 def test_a_tail_stays_in_front_of_the_snapshot() -> None:
     log = [(b"x" * 10, index, 1) for index in range(5, 30)]
     config = CompactionConfig(command=(), keep_entries=4, keep_bytes=1000)
-    assert tail_start(log, 20, config) == 16
-    assert tail_start(log, 20, replace(config, keep_bytes=25)) == 18
-    assert tail_start(log, 20, replace(config, keep_bytes=1)) == 20
-    assert tail_start(log, 20, replace(config, keep_entries=0)) == 20
-    assert tail_start(log, 20, replace(config, keep_entries=100)) == 5
+    assert first_retained_index(log, 20, config) == 16
+    assert first_retained_index(log, 20, replace(config, keep_bytes=25)) == 18
+    assert first_retained_index(log, 20, replace(config, keep_bytes=1)) == 20
+    assert first_retained_index(log, 20, replace(config, keep_entries=0)) == 20
+    assert first_retained_index(log, 20, replace(config, keep_entries=100)) == 5
 
 
 def test_a_peer_that_lags_less_than_the_tail_needs_no_snapshot() -> None:
@@ -229,7 +229,7 @@ LIST_PROCESS = """
 import sys
 sys.path.insert(0, {tests!r})
 from snapshot_lives import replayer
-from holdfast_coordinator.raft import compactor
+from holdfast_coordinator.raft.snapshot import compactor
 sys.exit(compactor.main(replayer))
 """
 
@@ -367,9 +367,9 @@ async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
     await asyncio.sleep(0)
     payload = json.dumps([[90, 1, "later"]]).encode()
     receiver = SnapshotReceiver(life.store)
-    receiver.offered(describe(90, 1, payload))
-    receiver.take(90, 0, payload)
-    life.kernel._installer.begin(receiver.complete(), "n2", 1)
+    receiver.accept_offer(describe(90, 1, payload))
+    receiver.receive_chunk(90, 0, payload)
+    life.kernel._installer.begin(receiver.finish_if_complete(), "n2", 1)
     life.propose()
     assert await taken is None
     assert (life.store.newest.index, life.failures) == (90, [])
@@ -393,7 +393,7 @@ def test_d23_the_process_ends_with_its_parent(real: Any, list_process: tuple[str
     process.stdin.write(job.to_json().encode() + b"\n")
     process.stdin.flush()
     process.stdin.close()
-    assert process.wait(timeout=50) == EXIT_ABANDONED
+    assert process.wait(timeout=50) == EXIT_PARENT_GONE
     assert life.names == []
 
 

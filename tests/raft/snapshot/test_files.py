@@ -22,8 +22,8 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     describe,
     encode_header,
     file_name,
-    index_of,
     inspect,
+    parse_snapshot_index,
     write_snapshot,
 )
 from holdfast_coordinator.raft.testing.memory_disk import MemoryDirectory, Step
@@ -44,7 +44,7 @@ def write(files: MemoryDirectory, *, index: int = 12, payload: bytes = PAYLOAD) 
     made = store(files)
     name = made.new_temporary_name(index)
     info = write_snapshot(files, name, cluster="c", index=index, term=3, payload=payload)
-    made.adopt(name, info)
+    made.commit_temporary(name, info)
     return made
 
 
@@ -75,7 +75,7 @@ def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> 
     header = encode_header(Header(describe(12, 3, PAYLOAD), "c", installed=True))
     with pytest.raises(SnapshotFileError, match=r"format version 2.*newer version of holdfast"):
         decode_header(MAGIC + b"\2" + header[9:])
-    with pytest.raises(SnapshotFileError, match="foreign magic"):
+    with pytest.raises(SnapshotFileError, match="wrong magic number"):
         decode_header(bytes(HEADER_BYTES))
     assert decode_header(header).installed
 
@@ -96,10 +96,10 @@ def test_names_that_are_not_exactly_ours_are_left_alone(files: MemoryDirectory) 
     made = write(files, index=20)
     strangers = ["snapshot-5", "snapshot-notes", "snapshot-0000000000000000000x", "journal-1"]
     for name in strangers:
-        assert index_of(name) == 0
+        assert parse_snapshot_index(name) == 0
         files.create(name)
-    made.drop_older()
-    made.drop_temporaries()
+    made.remove_older_snapshots()
+    made.remove_temporary_files()
     assert files.names() == sorted([*strangers, file_name(20)])
     assert made.indices() == [20]
 
@@ -111,12 +111,12 @@ def test_a_temporary_file_that_is_not_the_one_reported_is_not_adopted(
     name = made.new_temporary_name(20)
     info = write_snapshot(files, name, cluster="c", index=20, term=3, payload=PAYLOAD)
     with pytest.raises(SnapshotFileError, match="another snapshot"):
-        made.adopt(name, SnapshotInfo(20, 4, info.length, info.digest))
+        made.commit_temporary(name, SnapshotInfo(20, 4, info.length, info.digest))
     cut = files.open(name).read(0, HEADER_BYTES + 3)
     files.remove(name)
     files.create(name).write(0, cut)
     with pytest.raises(SnapshotFileError, match="bytes, "):
-        made.adopt(name, info)
+        made.commit_temporary(name, info)
     assert made.newest == describe(12, 3, PAYLOAD)
 
 
@@ -136,11 +136,11 @@ def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
     files._disk.before = fail
 
     def arrive() -> None:
-        receiver.offered(info)
-        receiver.take(30, 0, PAYLOAD)
-        complete = receiver.complete()
+        receiver.accept_offer(info)
+        receiver.receive_chunk(30, 0, PAYLOAD)
+        complete = receiver.finish_if_complete()
         assert complete is not None
-        made.adopt(complete.name, info)
+        made.commit_temporary(complete.name, info)
 
     with pytest.raises(SnapshotError, match="No space left"):
         arrive()
@@ -165,8 +165,8 @@ def test_inspect_reads_a_file_wherever_it_is(tmp_path: Path) -> None:
 
 def test_more_bytes_than_announced_are_not_written(files: MemoryDirectory) -> None:
     receiver = SnapshotReceiver(store(files))
-    receiver.offered(describe(30, 5, b"four"))
-    assert receiver.take(30, 0, b"fours") is None
-    assert receiver.take(30, 1, b"our") is None
-    assert receiver.take(31, 0, b"four") is None
-    assert receiver.take(30, 0, b"four") == 4
+    receiver.accept_offer(describe(30, 5, b"four"))
+    assert receiver.receive_chunk(30, 0, b"fours") is None
+    assert receiver.receive_chunk(30, 1, b"our") is None
+    assert receiver.receive_chunk(31, 0, b"four") is None
+    assert receiver.receive_chunk(30, 0, b"four") == 4

@@ -53,4 +53,4 @@ def test_a_damaged_file_and_one_of_another_kind_are_refused_with_a_sentence(snap
     assert "SHA-256" in result.stderr
     snapshot.write_bytes(b"notes" * 200)
     result = CliRunner().invoke(command, ["snapshot", "inspect", str(snapshot)])
-    assert (result.exit_code, "foreign magic" in result.stderr) == (1, True)
+    assert (result.exit_code, "wrong magic number" in result.stderr) == (1, True)

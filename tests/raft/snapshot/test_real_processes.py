@@ -14,7 +14,7 @@ from holdfast.table import Limits, Machine, check_invariants
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.snapshot.compactor import Job, compact
-from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, index_of
+from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 
@@ -34,7 +34,7 @@ class Locks:
         self.granted: dict[str, int] = {}
         self.number = 0
 
-    async def take(self, node: str) -> None:
+    async def receive_chunk(self, node: str) -> None:
         """Until one is granted. A refusal is definite; after an unknown outcome another key is used."""
         while not await self.try_to_take(node):
             pass
@@ -79,12 +79,14 @@ class Locks:
         return self.cluster.directory / "data" / node
 
     def snapshots(self, node: str) -> list[int]:
-        return sorted(filter(None, (index_of(path.name) for path in self.data(node).iterdir())))
+        return sorted(
+            filter(None, (parse_snapshot_index(path.name) for path in self.data(node).iterdir()))
+        )
 
     async def until_snapshot_after(self, node: str, index: int, through: str) -> None:
         async with asyncio.timeout(60):
             while not [each for each in self.snapshots(node) if each > index]:
-                await self.take(through)
+                await self.receive_chunk(through)
                 await asyncio.sleep(0.02)  # other processes work meanwhile
 
 
@@ -102,7 +104,7 @@ def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
         data_dir=str(directory.path),
         directory_id=directory.id,
         cluster=directory.cluster,
-        base=max(map(index_of, names)),
+        base=max(map(parse_snapshot_index, names)),
         index=index,
         term=term,
         output="snapshot-compared.tmp",
@@ -142,7 +144,7 @@ def assert_nothing_is_lost(locks: Locks) -> None:
 
 async def test_a_node_that_was_away_gets_a_snapshot_and_serves(locks: Locks) -> None:
     """The others have dropped what it misses. Afterwards it counts in a majority, and answers by itself."""
-    await locks.take("n1")
+    await locks.receive_chunk("n1")
     await locks.cluster.kill("n3")
     for name in ("n1", "n2"):
         await locks.until_snapshot_after(name, 100, "n1")
@@ -150,9 +152,9 @@ async def test_a_node_that_was_away_gets_a_snapshot_and_serves(locks: Locks) -> 
     await locks.cluster.start("n3")
     assert locks.snapshots("n3")[-1] > 100
     await locks.cluster.kill("n1")
-    await locks.take("n3")
+    await locks.receive_chunk("n3")
     await locks.cluster.start("n1")
-    await locks.take("n1")
+    await locks.receive_chunk("n1")
     await locks.stop()
     assert_nothing_is_lost(locks)
 

@@ -235,7 +235,7 @@ def test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start
     life.take_snapshot()
     flip(life, life.names[0], at)
     before = life.disk.after_power_cut()
-    with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*as a new one"):
+    with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*replace the node"):
         alone(life.disk.after_power_cut())
     assert before.contents(PATH, life.names[0]) == life.disk.contents(PATH, life.names[0])
 
@@ -275,7 +275,7 @@ def test_d16_a_journal_whose_snapshot_is_missing_stops_the_start() -> None:
     life.take_snapshot()
     life.directory.files.remove(life.names[0])
     life.directory.files.sync()
-    with pytest.raises(SnapshotError, match="snapshot of what was before is missing"):
+    with pytest.raises(SnapshotError, match="snapshot of the earlier entries is missing"):
         alone(life.disk.after_power_cut())
 
 
@@ -323,5 +323,5 @@ def test_a_journal_that_lost_its_end_is_not_taken_for_an_interrupted_installatio
             else:
                 left.directory(PATH).remove(name)
     left.directory(PATH).sync()
-    with pytest.raises(SnapshotError, match="made of this journal, which now ends at entry"):
+    with pytest.raises(SnapshotError, match="taken from this journal, which now ends at entry"):
         alone(left)

@@ -229,7 +229,7 @@ def test_a_newer_snapshot_takes_the_place_of_the_one_that_is_on_its_way(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The leader's log has grown too large, and was cut behind the one on its way: the peer would need the newer one as well."""
-    monkeypatch.setattr(compaction, "JOURNAL_FACTOR_MAX", 0)
+    monkeypatch.setattr(compaction, "JOURNAL_GROWTH_FACTOR_MAX", 0)
     nodes, leader, away = behind(entries=200)
     nodes.cluster.heal_all()
     nodes.cluster.run_until(

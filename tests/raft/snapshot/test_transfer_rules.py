@@ -47,12 +47,12 @@ class Leader:
         self.sender = SnapshotSender(self.store, EVERY)
         self.stamps = itertools.count(1)
         self.now = 100.0
-        self.take(12)
+        self.receive_chunk(12)
 
-    def take(self, index: int, payload: bytes = PAYLOAD) -> SnapshotInfo:
+    def receive_chunk(self, index: int, payload: bytes = PAYLOAD) -> SnapshotInfo:
         name = self.store.new_temporary_name(index)
         info = write_snapshot(self.files, name, cluster="c", index=index, term=3, payload=payload)
-        self.store.adopt(name, info)
+        self.store.commit_temporary(name, info)
         return info
 
     def offer(self, first_index: int = 5, after: float = 0.0) -> SnapshotOffer | None:
@@ -88,7 +88,7 @@ class TestTheLeader:
         """At once: behind the older one the peer would lack entries again. Until then the first one goes on."""
         leader = Leader()
         leader.offer()
-        leader.take(20)
+        leader.receive_chunk(20)
         first = leader.offer(first_index=12, after=EVERY)
         newer = leader.offer(first_index=13)
         assert first is not None
@@ -136,7 +136,7 @@ class TestTheLeader:
         assert leader.sends(0, refused=True) == [0, 10, 20, 30]
         whole = leader.files._disk.contents(PATH, file_name(12))
         leader.files._disk.damage(PATH, file_name(12), whole[:-1] + b"x")
-        with pytest.raises(SnapshotError, match="A peer refused what was read from it"):
+        with pytest.raises(SnapshotError, match="A peer refused this corrupt snapshot"):
             leader.sends(0, refused=True)
 
     def test_it_is_there_when_the_peer_acknowledges_what_follows(self) -> None:
@@ -162,26 +162,26 @@ class TestTheFollower:
     def test_it_takes_the_next_piece_and_no_other(self) -> None:
         """Of the snapshot that was offered last, and not beyond its end."""
         receiver, info = self.receiver(), describe(12, 3, PAYLOAD)
-        assert receiver.take(12, 0, b"x") is None
-        assert receiver.offered(info) == 0
-        assert receiver.take(12, 0, PAYLOAD[:40]) == 40
+        assert receiver.receive_chunk(12, 0, b"x") is None
+        assert receiver.accept_offer(info) == 0
+        assert receiver.receive_chunk(12, 0, PAYLOAD[:40]) == 40
         for index, offset in ((12, 0), (12, 50), (13, 40)):
-            assert receiver.take(index, offset, b"x") is None
-        assert receiver.take(12, 40, PAYLOAD[40:] + b"x") is None
-        assert receiver.offered(info) == 40
-        assert receiver.complete() is None
-        assert receiver.take(12, 40, PAYLOAD[40:]) == len(PAYLOAD)
-        writer = receiver.complete()
+            assert receiver.receive_chunk(index, offset, b"x") is None
+        assert receiver.receive_chunk(12, 40, PAYLOAD[40:] + b"x") is None
+        assert receiver.accept_offer(info) == 40
+        assert receiver.finish_if_complete() is None
+        assert receiver.receive_chunk(12, 40, PAYLOAD[40:]) == len(PAYLOAD)
+        writer = receiver.finish_if_complete()
         assert writer is not None
         assert receiver.store.payload(writer) == PAYLOAD
-        assert receiver.complete() is None
+        assert receiver.finish_if_complete() is None
 
     def test_another_offer_takes_its_place(self) -> None:
         """Nothing is left of the first one."""
         receiver = self.receiver()
-        receiver.offered(describe(12, 3, PAYLOAD))
-        receiver.take(12, 0, PAYLOAD[:40])
-        assert receiver.offered(describe(13, 3, PAYLOAD)) == 0
+        receiver.accept_offer(describe(12, 3, PAYLOAD))
+        receiver.receive_chunk(12, 0, PAYLOAD[:40])
+        assert receiver.accept_offer(describe(13, 3, PAYLOAD)) == 0
         assert len(receiver.store._files.names()) == 1
         receiver.discard()
         receiver.discard()
@@ -189,12 +189,12 @@ class TestTheFollower:
 
     def test_what_is_not_what_was_offered_is_thrown_away(self) -> None:
         receiver, info = self.receiver(), describe(12, 3, PAYLOAD)
-        receiver.offered(info)
-        receiver.take(12, 0, PAYLOAD[::-1])
+        receiver.accept_offer(info)
+        receiver.receive_chunk(12, 0, PAYLOAD[::-1])
         with pytest.raises(SnapshotFileError):
-            receiver.complete()
+            receiver.finish_if_complete()
         assert receiver.store._files.names() == []
-        assert receiver.offered(info) == 0
+        assert receiver.accept_offer(info) == 0
         receiver.close()
         receiver.close()
 
@@ -229,17 +229,17 @@ def test_no_file_stays_open(tmp_path: Path) -> None:
         info = write_snapshot(
             OsDirectory(tmp_path), name, cluster="c", index=index, term=3, payload=PAYLOAD
         )
-        store.adopt(name, info)
+        store.commit_temporary(name, info)
         assert store.load(index)[1] == PAYLOAD
         assert sender.needed("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
     sender.close()
-    receiver.offered(describe(30, 3, PAYLOAD))
-    receiver.take(30, 0, PAYLOAD[::-1])
+    receiver.accept_offer(describe(30, 3, PAYLOAD))
+    receiver.receive_chunk(30, 0, PAYLOAD[::-1])
     with pytest.raises(SnapshotFileError):
-        receiver.complete()
-    receiver.offered(describe(30, 3, PAYLOAD))
-    receiver.take(30, 0, PAYLOAD)
-    assert receiver.complete() is not None
-    receiver.offered(describe(31, 3, PAYLOAD))
+        receiver.finish_if_complete()
+    receiver.accept_offer(describe(30, 3, PAYLOAD))
+    receiver.receive_chunk(30, 0, PAYLOAD)
+    assert receiver.finish_if_complete() is not None
+    receiver.accept_offer(describe(31, 3, PAYLOAD))
     receiver.close()
     assert count() == before

@@ -55,7 +55,7 @@ def test_the_message_names_the_damaged_entry_and_its_offset(filled) -> None:
     flip(filled, SEGMENT, offset + 3)
     message = refused(filled)
     assert f"offset {offset - segments.RECORD_HEADER_BYTES}: the checksum of entry 4" in message
-    assert "whole entries follow" in message
+    assert "valid entries follow" in message
 
 
 def test_a_refused_journal_is_left_as_it_is(filled) -> None:
@@ -73,8 +73,8 @@ def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
     data = filled.disk.contents(filled.path, SEGMENT)
     second = data.index(segments.GROUP_MAGIC, data.index(segments.GROUP_MAGIC) + 1)
     for left, why in (
-        (data[:second], "has been cut"),
-        (data[: second + 30], "has been cut"),
+        (data[:second], "has been truncated"),
+        (data[: second + 30], "has been truncated"),
         (data[:second].ljust(len(data), b"\0"), "was once on disk"),
     ):
         filled.disk.damage(filled.path, SEGMENT, left)
@@ -88,9 +88,9 @@ def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
     ("damage", "what"),
     [
         (lambda data: b"", "only 0 bytes"),
-        (lambda data: b"PYSYNCOBJ" + data[9:], "foreign magic"),
-        (lambda data: data[:8] + b"\x02" + data[9:], "format version 2, this program reads 1"),
-        (lambda data: data[:20] + b"?" + data[21:], "the header's checksum is wrong"),
+        (lambda data: b"PYSYNCOBJ" + data[9:], "wrong magic number"),
+        (lambda data: data[:8] + b"\x02" + data[9:], "format version 2 (expected 1)"),
+        (lambda data: data[:20] + b"?" + data[21:], "the segment header's checksum is wrong"),
     ],
 )
 def test_a_foreign_or_newer_segment_is_refused(filled, damage, what) -> None:
@@ -102,7 +102,7 @@ def test_a_foreign_or_newer_segment_is_refused(filled, damage, what) -> None:
 def test_a_segment_of_another_directory_is_refused(filled) -> None:
     header = segments.encode_segment_header(segments.SegmentHeader(1, 1, 1, 0), b"\xcc" * 16)
     filled.disk.damage(filled.path, SEGMENT, header)
-    assert "another data directory (" + "cc" * 16 in refused(filled)
+    assert "another data directory (id " + "cc" * 16 in refused(filled)
 
 
 def test_a_missing_segment_is_noticed_wherever_it_was(store) -> None:
@@ -167,7 +167,7 @@ def test_a_vote_file_that_does_not_check_stops_the_node(filled, damage) -> None:
     filled.disk.damage(filled.path, "vote", damage(data))
     message = refused(filled)
     assert "/data/n1/vote: both slots are unreadable (offset 0: " in message
-    assert "put the node back as a new one" in message
+    assert "replace the node" in message
 
 
 def test_vote_slots_that_no_crash_can_leave_are_refused(filled) -> None:
@@ -178,12 +178,12 @@ def test_vote_slots_that_no_crash_can_leave_are_refused(filled) -> None:
     again.journal.sync()
     newer = again.disk.contents(again.path, "vote")
     again.disk.damage(again.path, "vote", good[:4096] + newer[4096:])
-    assert "which no crash can leave behind" in refused(again)
+    assert "which no crash can explain" in refused(again)
 
 
 def test_a_missing_vote_file_stops_the_node(filled) -> None:
     filled.directory.files.remove("vote")
-    assert "the file of the term and the vote is missing" in refused(filled)
+    assert "the file that stores the Raft term and vote is missing" in refused(filled)
 
 
 def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
@@ -192,7 +192,7 @@ def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
     big_store.add(b"a", term=4)
     big_store.journal.sync()
     big_store.disk.damage(big_store.path, "vote", old)
-    assert "it knows term 0, but the log ends in term 4" in refused(big_store)
+    assert "it has term 0, but the log ends in term 4" in refused(big_store)
 
 
 def test_a_command_that_looks_like_a_group_is_only_a_command(big_store) -> None:
@@ -231,7 +231,10 @@ def test_a_group_of_another_history_is_refused(big_store) -> None:
     assert len(mine) == len(theirs)
     third = mine.rindex(segments.GROUP_MAGIC)
     big_store.disk.damage(big_store.path, SEGMENT, mine[:third] + theirs[third:])
-    assert f"offset {third}: group 3 is not group 3, or not of this history" in refused(big_store)
+    assert (
+        f"offset {third}: record group 3 is out of sequence (expected group 3) or from another copy of the journal"
+        in refused(big_store)
+    )
 
 
 def test_a_segment_that_was_cut_anywhere_is_refused(filled) -> None:
@@ -240,7 +243,7 @@ def test_a_segment_that_was_cut_anywhere_is_refused(filled) -> None:
     for length in range(segments.GROUPS_OFFSET + 1, len(data)):
         if length % filled.reserve_bytes:
             filled.disk.damage(filled.path, SEGMENT, data[:length])
-            with pytest.raises(JournalError, match=r"has been cut|was once on disk"):
+            with pytest.raises(JournalError, match=r"has been truncated|was once on disk"):
                 filled.again(filled.disk.after_kill())
 
 
@@ -265,7 +268,8 @@ def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -
             continue  # the one flip that looks as if the last byte had not been written
         big_store.disk.damage(big_store.path, SEGMENT, bytes(changed))
         with pytest.raises(
-            JournalError, match=r"has changed since|not of this history|stands where"
+            JournalError,
+            match=r"has changed since|from another copy of the journal|where entry \d+ was expected",
         ):
             big_store.again(big_store.disk.after_kill())
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast_coordinator.raft.storage.disk import FREED_BYTES, OsDirectory
+from holdfast_coordinator.raft.storage.disk import TRUNCATE_STEP_BYTES, OsDirectory
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-SIZE = 3 * FREED_BYTES + 5
+SIZE = 3 * TRUNCATE_STEP_BYTES + 5
 
 
 def remove(files: OsDirectory, name: str) -> None:
@@ -64,4 +64,4 @@ def test_a_large_file_that_nobody_reads_goes_in_steps(
     assert files.names() == []
     steps = [before - after for before, after in itertools.pairwise([*sizes, 0])]
     assert len(steps) > 3
-    assert all(0 < step <= FREED_BYTES for step in steps)
+    assert all(0 < step <= TRUNCATE_STEP_BYTES for step in steps)

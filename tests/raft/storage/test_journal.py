@@ -10,7 +10,7 @@ import pytest
 from holdfast_coordinator.raft.errors import EngineFailure, JournalError
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import COMMAND_BYTES_MAX, Journal
-from holdfast_coordinator.raft.storage.vote import VOTE_NAME
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
 
 def test_it_reads_like_a_list_of_tuples(store) -> None:
@@ -115,9 +115,9 @@ def test_an_oversized_command_is_refused_before_it_is_in_the_log(store) -> None:
 
 
 def test_negative_positions_cannot_be_deleted(store) -> None:
-    with pytest.raises(ValueError, match="not negative"):
+    with pytest.raises(ValueError, match="must not be negative"):
         store.journal.deleteEntriesFrom(-1)
-    with pytest.raises(ValueError, match="not negative"):
+    with pytest.raises(ValueError, match="must not be negative"):
         store.journal.deleteEntriesTo(-1)
 
 
@@ -366,7 +366,7 @@ def test_a_start_clears_away_what_was_never_finished(store) -> None:
     store.add(b"a")
     store.journal.sync()
     before = store.names()
-    for name in ("journal-00000002.segment.tmp", f"{VOTE_NAME}.tmp", "snapshot.tmp"):
+    for name in ("journal-00000002.segment.tmp", f"{VOTE_FILE}.tmp", "snapshot.tmp"):
         store.directory.files.create(name).close()
     store.directory.files.sync()
     assert store.killed().names() == sorted([*before, "snapshot.tmp"])

@@ -15,7 +15,7 @@ import pytest
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.disk import (
-    LARGE_BYTES,
+    LARGE_FILE_BYTES,
     TEMPORARY_SUFFIX,
     Locked,
     OsDirectory,
@@ -24,7 +24,7 @@ from holdfast_coordinator.raft.storage.disk import (
     replace_file,
 )
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.vote import VOTE_NAME
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -136,7 +136,7 @@ class TestADirectory:
     ) -> None:
         """Only the space of a large one is given back by a thread."""
         files = OsDirectory(tmp_path)
-        for size, threads in ((LARGE_BYTES, 0), (LARGE_BYTES + 1, 1)):
+        for size, threads in ((LARGE_FILE_BYTES, 0), (LARGE_FILE_BYTES + 1, 1)):
             file = files.create("f")
             file.write(size - 1, b"x")
             file.close()
@@ -158,12 +158,12 @@ class TestADirectory:
         monkeypatch.setattr(threading, "excepthook", failed.append)
         files = OsDirectory(tmp_path)
         file = files.create("f")
-        file.write(4 * LARGE_BYTES - 1, b"x")
+        file.write(4 * LARGE_FILE_BYTES - 1, b"x")
         before = set(threading.enumerate())
         files.remove("f")
         for thread in set(threading.enumerate()) - before:
             thread.join()
-        assert file.size() == 4 * LARGE_BYTES
+        assert file.size() == 4 * LARGE_FILE_BYTES
         file.close()
         assert failed == []
         with pytest.raises(FileNotFoundError):
@@ -272,7 +272,7 @@ def test_a_journal_that_has_ended_leaves_nothing_open(tmp_path: Path, system: Sy
     assert name == "n2"
 
 
-@pytest.mark.parametrize("name", [VOTE_NAME, "journal-00000001.segment"])
+@pytest.mark.parametrize("name", [VOTE_FILE, "journal-00000001.segment"])
 def test_a_journal_that_cannot_be_used_leaves_nothing_open(
     tmp_path: Path, system: System, name: str
 ) -> None:

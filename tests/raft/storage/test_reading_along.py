@@ -8,9 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.storage.datadir import BOOT_NAME, IDENTITY_NAME, DataDirectory
+from holdfast_coordinator.raft.storage.datadir import (
+    BOOT_COUNTER_FILE,
+    IDENTITY_FILE,
+    DataDirectory,
+)
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import Missing, read_committed
+from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
 from holdfast_coordinator.raft.storage.verification import inspect
 
 if TYPE_CHECKING:
@@ -72,8 +76,8 @@ class TestInspection:
     @pytest.mark.parametrize(
         ("lacks", "sentence"),
         [
-            (IDENTITY_NAME, "is not the data directory of a node: .* is missing"),
-            (BOOT_NAME, "is not the data directory of a node: .* is missing"),
+            (IDENTITY_FILE, "is not the data directory of a node: .* is missing"),
+            (BOOT_COUNTER_FILE, "is not the data directory of a node: .* is missing"),
             ("*.segment", "holds no journal"),
         ],
     )
@@ -86,7 +90,7 @@ class TestInspection:
         with pytest.raises(JournalError, match=sentence):
             inspect(tmp_path / "n1")
 
-    @pytest.mark.parametrize("name", [IDENTITY_NAME, BOOT_NAME])
+    @pytest.mark.parametrize("name", [IDENTITY_FILE, BOOT_COUNTER_FILE])
     def test_a_damaged_file_is_a_sentence_too(self, tmp_path: Path, name: str) -> None:
         write(tmp_path / "n1", b"a")
         (tmp_path / "n1" / name).write_bytes(b"{}")
@@ -150,9 +154,9 @@ class TestReadingWhatIsCommitted:
         store.add(b"a", b"b")
         store.journal.sync()
         assert self.read(store, 1, 2) == [2]
-        with pytest.raises(Missing, match="entries 2 to 3 are not all there"):
+        with pytest.raises(EntriesUnavailable, match="entries 2 to 3 are missing"):
             self.read(store, 1, 3)
-        with pytest.raises(Missing, match="entry 2 is not of term 2"):
+        with pytest.raises(EntriesUnavailable, match="entry 2 does not have the expected term 2"):
             self.read(store, 1, 2, term=2)
 
     def test_entries_that_were_cut_are_not_read(self, store) -> None:
@@ -163,5 +167,5 @@ class TestReadingWhatIsCommitted:
         store.add(b"B", term=2)
         store.journal.sync()
         assert self.read(store, 0, 2, term=2) == [1, 2]
-        with pytest.raises(Missing):
+        with pytest.raises(EntriesUnavailable):
             self.read(store, 0, 3)

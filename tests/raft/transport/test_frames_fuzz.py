@@ -24,8 +24,7 @@ from holdfast_coordinator.raft.core import messages as schema
 from holdfast_coordinator.raft.core.messages import Message, MessageError, decode, encode
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
 from holdfast_coordinator.raft.membership.peers import VERDICTS
-from holdfast_coordinator.raft.transport import frames, peer_connection
-from holdfast_coordinator.raft.transport import peer_network as wire
+from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 
 ENTRY_BYTES_MAX = 1000
 CPU_SECONDS_MAX = 1.0
@@ -66,7 +65,7 @@ class Door:
 
     def __init__(self, *, dialed: str | None = None, node: str = "n2") -> None:
         self.events: list[tuple[str, Any]] = []
-        self.network = wire.Network(
+        self.network = peer_network.Network(
             peer_connection.TransportConfig(
                 "c",
                 node,
@@ -396,26 +395,10 @@ def test_no_field_of_any_message_takes_what_only_equals_it(message: Message) -> 
 
 
 @fuzz
-@given(st.lists(_almost_messages() | (_appends() | _acks).map(on_the_wire), max_size=3))
-@example([[1, 1, 1, True, True, 0]])
-@example([[0, 1, 0, 1, 2, 0, []]])
-@example([[0, 1, 0, 1, 0, 0, [[1, b"\x10"], [0, b"\x10"]]]])
-@example([[0, 1, 0, 1, 0, 0, [[1, b"\x01"]]]])
-@example([[0, 1, 0, 1, 0, 0, [[1, b"\x10" * (ENTRY_BYTES_MAX + 2)]]]])
-@example([[0, 1, 0, 1, 0, 0, [[0, b"\x10"]] * (schema.ENTRIES_PER_APPEND_MAX + 1)]])
-def test_the_short_way_to_read_a_frame_accepts_only_what_the_long_one_does(items: Any) -> None:
-    """And both understand the same by it."""
-    body = msgpack.packb([0, items])
-    short = schema.decode_ordinary(body, ENTRY_BYTES_MAX)
-    if short is not None:
-        assert frames.decode_body(body, ENTRY_BYTES_MAX) == (frames.KIND_RAFT, short)
-
-
-@fuzz
 @given(st.lists(_acks | _appends().filter(lambda each: not each.entries), max_size=3))
-def test_ordinary_messages_are_read_the_short_way(said: list[Any]) -> None:
+def test_a_frame_of_heartbeats_and_acks_is_decoded(said: list[Any]) -> None:
     body = msgpack.packb([0, [encode(each) for each in said]])
-    assert schema.decode_ordinary(body, ENTRY_BYTES_MAX) == said
+    assert frames.decode_body(body, ENTRY_BYTES_MAX) == (frames.KIND_RAFT, said)
 
 
 _kinds = st.sampled_from([0, 1, 2, 3, False, True, 0.0, 1.0, 2.0, -0.0, None, b"", ""])
@@ -615,7 +598,6 @@ def test_hostile_bodies_cost_little_memory_and_time(what: str, body: bytes) -> N
     begun = time.process_time()
     tracemalloc.start()
     try:
-        assert schema.decode_ordinary(body, ENTRY_BYTES_MAX) is None
         with pytest.raises(frames.Rejected):
             frames.decode_body(body, ENTRY_BYTES_MAX)
         with pytest.raises(frames.Rejected):

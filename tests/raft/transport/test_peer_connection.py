@@ -203,7 +203,7 @@ class TestSilence:
         time.pass_by(PING_SECONDS)
         assert pair.one.wire.is_aborted
         assert pair.one.rejected == {"silent peer": 1}
-        assert pair.one.connection.ended == "silent peer"
+        assert pair.one.connection.close_reason == "silent peer"
         pair.one.connection.connection_lost(None)
         assert pair.one.ears.events == [("connected", "n2"), ("disconnected", "n2")]
 
@@ -240,10 +240,10 @@ class TestTheHandshake:
     async def test_a_connection_that_the_system_breaks_off_says_why(self, pair: Pair) -> None:
         """The first reason counts."""
         pair.one.connection.connection_lost(ConnectionResetError("reset by peer"))
-        assert pair.one.connection.ended == "reset by peer"
+        assert pair.one.connection.close_reason == "reset by peer"
         assert pair.one.connection.closed.is_set()
         pair.two.connection.connection_lost(None)
-        assert pair.two.connection.ended == "the other end closed it"
+        assert pair.two.connection.close_reason == "the peer closed the connection"
 
 
 class TestAFullBuffer:
@@ -286,7 +286,7 @@ async def test_a_closed_connection_delivers_nothing(pair: Pair, time: Time) -> N
     pair.carry()
     time.pass_by(10 * PING_SECONDS)
     assert pair.two.ears.events == [("connected", "n1")]
-    assert pair.two.connection.ended == "this node closed it"
+    assert pair.two.connection.close_reason == "this node closed the connection"
 
 
 async def test_a_peer_may_be_sent_away_as_it_comes(

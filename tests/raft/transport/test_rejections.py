@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft.transport.rejections import TOLD_AGAIN_SECONDS, Rejections
+from holdfast_coordinator.raft.transport.rejections import LOG_REPEAT_SECONDS, RejectionLog
 
 
 class Told:
     """The rejections of `n1`, and what its log says."""
 
     def __init__(self, caplog: pytest.LogCaptureFixture) -> None:
-        self.rejections, self._log = Rejections("n1"), caplog
+        self.rejections, self._log = RejectionLog("n1"), caplog
 
     def add(
         self, reason: str, *, peer: str | None = "n2", detail: str = "", now: float = 0.0
@@ -30,7 +30,8 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
 def test_it_says_who_and_why_and_what_to_do(told: Told) -> None:
     """A stranger has an address only."""
     assert told.add("wrong secret") == (
-        "n1 closed a connection with n2 (10.0.0.9): wrong secret; it has another cluster secret"
+        "n1 closed a connection with n2 (10.0.0.9): wrong secret; "
+        "the peer has another cluster secret; configure the same secret on all nodes"
     )
     said = told.add("certificate expired", peer=None, detail="yesterday")
     assert said.startswith(
@@ -46,11 +47,11 @@ def test_noise_is_counted_only(told: Told) -> None:
 def test_the_same_is_said_again_after_a_while(told: Told) -> None:
     """Not before. Another reason, and another peer, are something else."""
     assert told.add("wrong secret")
-    assert not told.add("wrong secret", now=TOLD_AGAIN_SECONDS - 1)
+    assert not told.add("wrong secret", now=LOG_REPEAT_SECONDS - 1)
     assert told.add("another cluster", now=1)
     assert told.add("wrong secret", peer="n3", now=1)
-    assert told.add("wrong secret", now=TOLD_AGAIN_SECONDS)
-    assert not told.add("wrong secret", now=TOLD_AGAIN_SECONDS + 1)
+    assert told.add("wrong secret", now=LOG_REPEAT_SECONDS)
+    assert not told.add("wrong secret", now=LOG_REPEAT_SECONDS + 1)
 
 
 def test_after_a_connection_the_next_rejection_is_news(told: Told) -> None:

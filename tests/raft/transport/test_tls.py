@@ -19,8 +19,13 @@ from tls_files import FAR_AHEAD, LONG_AGO, Authority
 from holdfast_coordinator.config import certificates
 from holdfast_coordinator.config.certificates import CertificateFiles, Certificates, Contexts
 from holdfast_coordinator.raft.core.messages import TermNotice
-from holdfast_coordinator.raft.transport import frames, peer_connection, rejections, tls
-from holdfast_coordinator.raft.transport import peer_network as wire
+from holdfast_coordinator.raft.transport import (
+    frames,
+    peer_connection,
+    peer_network,
+    rejections,
+    tls,
+)
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import Network
 
@@ -116,7 +121,7 @@ async def test_three_nodes_speak_over_tls(make: Make, authority: Authority) -> N
         for other in nodes.keys() - {name}:
             said = [what for kind, (peer, what) in without_connections(ears) if peer == other]
             assert said == [*(TermNotice(number) for number in range(50)), large, other.encode()]
-            pipe = network._live[other]._tls
+            pipe = network._connections[other]._tls
             assert pipe is not None
             assert pipe._tls.version() == "TLSv1.3"
         assert not network.stats.rejected
@@ -276,7 +281,7 @@ async def test_plain_and_tls_never_meet(
         two, ears_two = make(plain, None)
         await one.start()
         await two.start()
-        await until_rejected(one, tls.NO_TLS if plain == "n1" else rejections.BROKEN_OFF)
+        await until_rejected(one, tls.NO_TLS if plain == "n1" else rejections.TLS_HANDSHAKE_ABORTED)
         await until_rejected(two, tls.UNEXPECTED_TLS)
     assert ears_one.events == ears_two.events == []
     assert len(caplog.records) == 2
@@ -288,7 +293,7 @@ async def test_a_handshake_that_never_ends_is_ended(
 ) -> None:
     """Silence in TLS counts as silence, and its places at the door are as few."""
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
-    monkeypatch.setattr(wire, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(peer_network, "UNAUTHENTICATED_MAX", 2)
     network, _ = make("n2", Certificates(authority.issue("n2"), "n2"))
     await network.start()
     strangers = [await Stranger.connect(network) for _ in range(3)]
@@ -309,7 +314,7 @@ async def test_who_was_told_why_and_stays_is_closed(
     stays.writer.write(b"GET / HTTP/1.1\r\n\r\n")
     assert await stays.reader.readexactly(len(tls.NO_TLS_ALERT)) == tls.NO_TLS_ALERT
     async with asyncio.timeout(50):
-        while network._strangers:  # noqa: ASYNC110 - the end of a connection that says nothing
+        while network._unauthenticated:  # noqa: ASYNC110 - the end of a connection that says nothing
             await asyncio.sleep(0.001)
     assert network.stats.rejected == {tls.NO_TLS: 1}
     stays.writer.close()
@@ -350,21 +355,21 @@ async def test_new_connections_show_the_renewed_certificate(
 
 async def test_a_peer_that_comes_again_is_news(make: Make) -> None:
     """A reason is told once an hour for each peer, and anew after it was connected."""
-    told = rejections.Rejections("n2")
+    told = rejections.RejectionLog("n2")
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
     handler.emit = records.append  # type: ignore[method-assign]
     rejections.log.addHandler(handler)
     try:
         add = [
-            (0.0, "n1"), (1.0, "n1"), (1.0, None), (2.0, None), (rejections.TOLD_AGAIN_SECONDS, "n1"),
+            (0.0, "n1"), (1.0, "n1"), (1.0, None), (2.0, None), (rejections.LOG_REPEAT_SECONDS, "n1"),
         ]  # fmt: skip
         for now, peer in add:
             told.add(tls.NO_TLS, peer=peer, at="192.0.2.1", detail="", now=now)
         assert len(records) == 3
         told.forget("n1")
         told.add(
-            tls.NO_TLS, peer="n1", at="192.0.2.1", detail="", now=rejections.TOLD_AGAIN_SECONDS
+            tls.NO_TLS, peer="n1", at="192.0.2.1", detail="", now=rejections.LOG_REPEAT_SECONDS
         )
         told.add("frame code", peer="n1", at="192.0.2.1", detail="", now=0.0)
     finally:

@@ -20,8 +20,7 @@ from hypothesis import strategies as st
 import holdfast
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft.core.messages import Append, Message, TermNotice
-from holdfast_coordinator.raft.transport import frames, peer_connection
-from holdfast_coordinator.raft.transport import peer_network as wire
+from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYTES, TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import Network
 
@@ -176,10 +175,10 @@ async def test_a_connection_that_is_closed_twice_knows_the_first_reason(
     pair: tuple[Network, Ears, Network, Ears],
 ) -> None:
     """People are told why it ended, and not that it did."""
-    connection = pair[0]._live["n2"]
-    connection.ended = "it was cut"
+    connection = pair[0]._connections["n2"]
+    connection.close_reason = "it was cut"
     connection.close()
-    assert connection.ended == "it was cut"
+    assert connection.close_reason == "it was cut"
 
 
 def test_a_hello_ends_where_it_should() -> None:
@@ -211,7 +210,7 @@ async def test_what_is_too_much_for_one_frame_comes_in_several(
 async def test_a_lost_connection_is_made_again(pair: tuple[Network, Ears, Network, Ears]) -> None:
     """The one with the lower name dials until it is there."""
     _, ears_one, two, ears_two = pair
-    two._live["n1"].close()
+    two._connections["n1"].close()
     await ears_two.until(lambda: ears_two.events.count(("connected", "n1")) == 2)
     await ears_one.until(lambda: ears_one.events.count(("connected", "n2")) == 2)
     assert ears_two.events[:3] == [
@@ -376,7 +375,7 @@ async def test_strangers_are_few_and_short_lived(
 ) -> None:
     """Beyond a number of them the one that has waited longest goes, and silence is not waited for long."""
     network, _ = two
-    monkeypatch.setattr(wire, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(peer_network, "UNAUTHENTICATED_MAX", 2)
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
     strangers = [await Stranger.connect(network) for _ in range(3)]
     for stranger in strangers:
@@ -387,7 +386,7 @@ async def test_strangers_are_few_and_short_lived(
 async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[Network, Ears]) -> None:
     """They hold every place and say nothing; a peer comes in at once all the same."""
     network, ears = two
-    strangers = [await Stranger.connect(network) for _ in range(wire.STRANGERS_MAX)]
+    strangers = [await Stranger.connect(network) for _ in range(peer_network.UNAUTHENTICATED_MAX)]
     peer = await Stranger.connect(network)
     await peer.shake_hands()
     await ears.until(lambda: ears.events == [("connected", "n1")])

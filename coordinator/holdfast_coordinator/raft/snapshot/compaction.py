@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast_coordinator.raft.compaction")
 
-SECONDS_MAX = 600.0
+SNAPSHOT_TIMEOUT_SECONDS = 600.0
 """The timeout for the snapshot subprocess; beyond it, the process is stuck or the machine is overloaded."""
 RETRY_SECONDS = 30.0
 """The delay before retrying a failed snapshot, long because a full disk or low memory tends to persist."""
-ANSWER_BYTES_MAX = 1 << 16
-JOURNAL_FACTOR_MAX = 4
+SUBPROCESS_OUTPUT_BYTES_MAX = 1 << 16
+JOURNAL_GROWTH_FACTOR_MAX = 4
 """How far the journal may grow for a lagging peer, as a multiple of the snapshot threshold.
 
 With the defaults that is 256 MiB, both on disk and in memory.
@@ -90,35 +90,35 @@ class CompactionStats:
         return {"taken": self.taken, "failed": self.failed, "superseded": self.superseded}
 
 
-def is_due(config: CompactionConfig, *, entries: int, size: int) -> bool:
+def is_snapshot_due(config: CompactionConfig, *, entries: int, size: int) -> bool:
     """Return whether enough entries or bytes have been applied since the last snapshot to take another."""
     return entries >= config.after_entries or size >= config.after_bytes
 
 
-def tail_start(log_: message_filter.Log, index: int, config: CompactionConfig) -> int:
+def first_retained_index(journal: message_filter.Log, index: int, config: CompactionConfig) -> int:
     """Return the first log index to retain after taking a snapshot at `index`.
 
     The result never exceeds `index`, because the log must begin with an entry that the snapshot covers.
     """
-    first = log_[0][1]
+    first = journal[0][1]
     end, size = index, 0
     while index > first and end - index < config.keep_entries:
-        size += len(log_[index - first][0])
+        size += len(journal[index - first][0])
         if size > config.keep_bytes:
             break
         index -= 1
     return index
 
 
-def cut_journal(kernel: Kernel, journal: Any, index: int, config: CompactionConfig) -> None:
+def trim_journal(kernel: Kernel, journal: Any, index: int, config: CompactionConfig) -> None:
     """Delete the log entries covered by the snapshot at `index`, except for the retained tail.
 
-    Nothing is deleted while a peer needs those entries, unless the journal has outgrown `JOURNAL_FACTOR_MAX`.
+    Nothing is deleted while a peer needs those entries, unless the journal has outgrown `JOURNAL_GROWTH_FACTOR_MAX`.
     """
-    start = tail_start(journal, index, config)
+    start = first_retained_index(journal, index, config)
     is_large = (
-        len(journal) > JOURNAL_FACTOR_MAX * config.after_entries
-        or journal.disk_bytes > JOURNAL_FACTOR_MAX * config.after_bytes
+        len(journal) > JOURNAL_GROWTH_FACTOR_MAX * config.after_entries
+        or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * config.after_bytes
     )
     if is_large or not kernel.is_needed_before(start):
         kernel.cut_log(start)
@@ -149,26 +149,26 @@ class Compactor:
         self._journal = journal
         self._clock = clock
         self._fail = fail
-        self._not_before = float("-inf")
+        self._retry_at = float("-inf")
         self._task: asyncio.Task[SnapshotInfo | None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = threading.Event()
 
     def consider(self) -> None:
         """Start taking a snapshot if one is due; called about once a second."""
-        if self._task is not None or self._clock() < self._not_before:
+        if self._task is not None or self._clock() < self._retry_at:
             return
-        entries = self._through() - self._base()
-        if is_due(self._config, entries=entries, size=self._kernel.bytes_since_snapshot):
-            self._begin()
+        entries = self._durable_applied_index() - self._last_snapshot_index()
+        if is_snapshot_due(self._config, entries=entries, size=self._kernel.bytes_since_snapshot):
+            self._start_snapshot()
 
     async def take_now(self) -> SnapshotInfo | None:
         """Take a snapshot now, returning None if nothing new was applied or the attempt failed.
 
         If a snapshot is already in progress, wait for that one. Failures are logged.
         """
-        if self._task is None and self._through() > self._base():
-            self._begin()
+        if self._task is None and self._durable_applied_index() > self._last_snapshot_index():
+            self._start_snapshot()
         return None if self._task is None else await asyncio.shield(self._task)
 
     async def stop(self) -> None:
@@ -181,83 +181,86 @@ class Compactor:
 
     # Internals.
 
-    def _base(self) -> int:
+    def _last_snapshot_index(self) -> int:
         return 0 if self._store.newest is None else self._store.newest.index
 
-    def _through(self) -> int:
+    def _durable_applied_index(self) -> int:
         """Return the highest log index that is both applied and durable, and so safe to snapshot."""
         durable: int = self._journal.durable_index
         return min(self._kernel.applied_index, durable)
 
-    def _begin(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="raft compaction")
-        self._task.add_done_callback(self._ended)
+    def _start_snapshot(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(
+            self._take_snapshot(), name="raft compaction"
+        )
+        self._task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[SnapshotInfo | None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[SnapshotInfo | None]) -> None:
         self._task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error if isinstance(error, Exception) else SnapshotError(repr(error)))
 
-    async def _run(self) -> SnapshotInfo | None:
-        begun, bytes_before = self._clock(), self._kernel.bytes_since_snapshot
-        job = self._job()
+    async def _take_snapshot(self) -> SnapshotInfo | None:
+        started_at, bytes_before = self._clock(), self._kernel.bytes_since_snapshot
+        job = self._build_job()
         try:
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(SNAPSHOT_TIMEOUT_SECONDS):
                 # The thread only waits. Starting the subprocess from it does not copy this process's memory.
                 info = await asyncio.to_thread(self._work, job)
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
                 self._process.kill()
-            self._failed(job, error)
+            self._record_failure(job, error)
             return None
         if self._stopped.is_set():
             return None
-        if info.index <= self._base():
+        if info.index <= self._last_snapshot_index():
             self._store.remove(job.output)
             self.stats.superseded += 1
             return None
         try:
             # From here on, a disk error stops the node.
-            self._store.adopt(job.output, info)
+            self._store.commit_temporary(job.output, info)
         except SnapshotFileError as error:
-            self._failed(job, error)
+            self._record_failure(job, error)
             return None
-        cut_journal(self._kernel, self._journal, info.index, self._config)
-        self._store.drop_older()
+        trim_journal(self._kernel, self._journal, info.index, self._config)
+        self._store.remove_older_snapshots()
         self._kernel.bytes_since_snapshot -= min(bytes_before, self._kernel.bytes_since_snapshot)
         self.stats.taken += 1
         self.stats.last_bytes = info.length
-        self.stats.last_seconds = self._clock() - begun
+        self.stats.last_seconds = self._clock() - started_at
         if self.stats.observer is not None:
             self.stats.observer(self.stats.last_seconds)
-        told = {
+        log_fields = {
             "index": info.index,
             "bytes": info.length,
             "seconds": round(self.stats.last_seconds, 3),
         }
-        log.info("snapshot_taken", extra=told)
+        log.info("snapshot_taken", extra=log_fields)
         return info
 
-    def _failed(self, job: Job, error: Exception) -> None:
+    def _record_failure(self, job: Job, error: Exception) -> None:
         if self._stopped.is_set():
             return
         self._store.remove(job.output)
-        if self._base() != job.base:
+        if self._last_snapshot_index() != job.base:
             self.stats.superseded += 1
             return  # the leader's snapshot replaced the files that the subprocess was reading
         self.stats.failed += 1
-        self._not_before = self._clock() + RETRY_SECONDS
+        self._retry_at = self._clock() + RETRY_SECONDS
         log.error(
-            "taking a snapshot failed and will be retried; the journal grows meanwhile: %s", str(error) or "timed out"
+            "taking a snapshot failed and will be retried; the journal grows meanwhile: %s",
+            str(error) or "timed out",
         )
 
-    def _job(self) -> Job:
-        index = self._through()
+    def _build_job(self) -> Job:
+        index = self._durable_applied_index()
         return Job(
             data_dir=str(self._directory.path),
             directory_id=self._directory.id,
             cluster=self._directory.cluster,
-            base=self._base(),
+            base=self._last_snapshot_index(),
             index=index,
             term=message_filter.term_at(self._journal, index),
             output=self._store.new_temporary_name(index),
@@ -275,7 +278,9 @@ class Compactor:
                 stderr=subprocess.STDOUT,
             )
         except OSError as error:
-            raise SnapshotError(f"the snapshot subprocess {self._config.command[0]} cannot be started: {error}") from error
+            raise SnapshotError(
+                f"the snapshot subprocess {self._config.command[0]} cannot be started: {error}"
+            ) from error
         self._process = process
         if self._stopped.is_set():
             process.kill()
@@ -286,20 +291,22 @@ class Compactor:
                 assert process.stdout is not None  # noqa: S101
                 process.stdin.write(job.to_json().encode() + b"\n")
                 process.stdin.flush()
-                answer = process.stdout.read(ANSWER_BYTES_MAX)
+                output = process.stdout.read(SUBPROCESS_OUTPUT_BYTES_MAX)
         except OSError as error:
             raise SnapshotError(f"the snapshot subprocess exited early: {error}") from error
-        return _info(answer, process.returncode)
+        return _parse_subprocess_result(output, process.returncode)
 
 
-def _info(answer: bytes, code: int) -> SnapshotInfo:
+def _parse_subprocess_result(output: bytes, code: int) -> SnapshotInfo:
     """Parse the snapshot subprocess's result from its last output line, ignoring earlier warnings."""
     try:
-        said = json.loads(answer.splitlines()[-1])
-        if "error" in said:
-            raise SnapshotError(said["error"])
-        digest = bytes.fromhex(said["digest"])
-        return SnapshotInfo(said["index"], said["term"], said["length"], digest)
+        result = json.loads(output.splitlines()[-1])
+        if "error" in result:
+            raise SnapshotError(result["error"])
+        digest = bytes.fromhex(result["digest"])
+        return SnapshotInfo(result["index"], result["term"], result["length"], digest)
     except (ValueError, KeyError, TypeError, IndexError) as error:
-        why = answer.decode("utf-8", "replace").strip()[-500:] or "nothing"
-        raise SnapshotError(f"the snapshot subprocess exited with code {code} and printed: {why}") from error
+        output_tail = output.decode("utf-8", "replace").strip()[-500:] or "nothing"
+        raise SnapshotError(
+            f"the snapshot subprocess exited with code {code} and printed: {output_tail}"
+        ) from error

@@ -43,7 +43,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     write_snapshot,
 )
 from holdfast_coordinator.raft.storage.disk import OsDirectory
-from holdfast_coordinator.raft.storage.journal_reader import Missing, read_committed
+from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +55,7 @@ MEMORY_BYTES_MAX = 8 << 30
 NICENESS = 19
 OOM_SCORE_MAX = "1000"
 JOB_BYTES_MAX = 1 << 16
-EXIT_OK, EXIT_FAILED, EXIT_ABANDONED = 0, 1, 3
+EXIT_OK, EXIT_FAILED, EXIT_PARENT_GONE = 0, 1, 3
 JOB_VERSION = 2
 """The version of the job format that a node sends to its snapshot subprocess.
 
@@ -67,8 +67,9 @@ The installed program may be replaced while the node runs, and an older program 
 class Replayer(Protocol):
     """The state machine onto which log entries are replayed to build a snapshot."""
 
-    def apply(self, index: int, term: int, payload: bytes) -> None: 
+    def apply(self, index: int, term: int, payload: bytes) -> None:
         """Apply one committed log entry to the state."""
+
     def snapshot(self) -> bytes:
         """Serialize the state canonically, so that equal states give equal bytes."""
 
@@ -101,8 +102,10 @@ class Job:
         """Parse a job from JSON, raising `ValueError` or `TypeError` if it is invalid or too new."""
         job = cls(**json.loads(line))
         if job.version > JOB_VERSION:
-            raise ValueError(f"snapshot job version {job.version} is not supported: the running node is of a newer version than the "
-"installed program; reinstall that version or restart the node")
+            raise ValueError(
+                f"snapshot job version {job.version} is not supported: the running node is of a newer version than the "
+                "installed program; reinstall that version or restart the node"
+            )
         return job
 
 
@@ -128,7 +131,7 @@ def compact(
             elif command[:1] == ENTRY_MEMBERS:
                 members = parse_members(index, command)
             elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
-                raise Missing(f"log entry {index} is of an unknown type")
+                raise EntriesUnavailable(f"log entry {index} is of an unknown type")
         return write_snapshot(
             files,
             job.output,
@@ -137,25 +140,25 @@ def compact(
             term=job.term,
             payload=wrap(members, state.snapshot()),
         )
-    except (Missing, MessageError, SnapshotFileError, OSError, ValueError) as error:
+    except (EntriesUnavailable, MessageError, SnapshotFileError, OSError, ValueError) as error:
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error
 
 
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
     """Run one snapshot job from standard input and return the process's exit code."""
-    _step_back()
-    job = Job.from_json(_first_line())
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    _limit_own_resources()
+    job = Job.from_json(_read_job_line())
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
         info = compact(OsDirectory(Path(job.data_dir)), job, new_replayer)
     except (SnapshotError, MemoryError) as error:
-        _say({"error": str(error) or "out of memory"})
+        _print_result({"error": str(error) or "out of memory"})
         return EXIT_FAILED
-    _say({**asdict(info), "digest": info.digest.hex()})
+    _print_result({**asdict(info), "digest": info.digest.hex()})
     return EXIT_OK
 
 
-def _step_back() -> None:
+def _limit_own_resources() -> None:
     # The process is short-lived and creates few reference cycles.
     gc.disable()
     os.nice(NICENESS)
@@ -167,7 +170,7 @@ def _step_back() -> None:
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_MAX)
 
 
-def _first_line() -> str:
+def _read_job_line() -> str:
     """Read the job line from standard input, unbuffered because `_exit_with_parent` reads the same pipe."""
     line = b""
     while not line.endswith(b"\n") and len(line) < JOB_BYTES_MAX:
@@ -178,12 +181,12 @@ def _first_line() -> str:
     return line.decode()
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     while os.read(0, 1):
         pass
-    os._exit(EXIT_ABANDONED)
+    os._exit(EXIT_PARENT_GONE)
 
 
-def _say(answer: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(answer) + "\n")
+def _print_result(result: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(result) + "\n")
     sys.stdout.flush()

@@ -50,7 +50,7 @@ def restoring(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None,
 
 
 @dataclass(slots=True)
-class Installation:
+class PendingInstallation:
     """A fully received snapshot that the state machine is still loading.
 
     When loading ends, the offer identified by `stamp` is acknowledged to `peer`.
@@ -83,7 +83,7 @@ class SnapshotInstaller:
         self._membership = membership
         self._store = store
         self._receiver = None if store is None else SnapshotReceiver(store)
-        self.installation: Installation | None = None
+        self.installation: PendingInstallation | None = None
         """The snapshot installation in progress, if any."""
 
     def on_snapshot(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
@@ -103,14 +103,14 @@ class SnapshotInstaller:
             receiver.discard()
             return replica.send(peer, Ack(term, message.index + 1, True, False, message.stamp))
         received = (
-            self._offered(peer, message, receiver)
+            self._on_offer(peer, message, receiver)
             if isinstance(message, SnapshotOffer)
-            else receiver.take(message.index, message.offset, message.data)
+            else receiver.receive_chunk(message.index, message.offset, message.data)
         )
         if received is None:
             return replica.drop("piece of a snapshot out of order")
         try:
-            complete = receiver.complete()
+            complete = receiver.finish_if_complete()
         except SnapshotFileError:
             replica.drop("snapshot that is not what was offered")
             return replica.send(peer, SnapshotAnswer(term, message.stamp, message.index, 0, True))
@@ -120,22 +120,22 @@ class SnapshotInstaller:
             peer, SnapshotAnswer(term, message.stamp, message.index, received, False)
         )
 
-    def _offered(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
+    def _on_offer(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
         """Handle a snapshot offer and return how many of its bytes were already received."""
         info = SnapshotInfo(offer.index, offer.last_term, offer.length, offer.digest)
         installation = self.installation
         if installation is None or installation.snapshot.info != info:
-            return receiver.offered(info)
+            return receiver.accept_offer(info)
         installation.peer, installation.term, installation.stamp = peer, offer.term, offer.stamp
         return info.length
 
     def begin(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
         """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
-        self._abandon()
+        self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
         members, state = configuration.unwrap(self._store.payload(snapshot))
         steps = restoring(self._replica.host, snapshot.info, state)
-        self.installation = Installation(
+        self.installation = PendingInstallation(
             snapshot, members, steps, peer, self._replica.raft.term, stamp
         )
 
@@ -147,7 +147,7 @@ class SnapshotInstaller:
         info = installation.snapshot.info
         if replica.has_entry(info.index, info.term):
             # Another leader had the entries, and sent them meanwhile (D10).
-            return self._abandon()
+            return self._abandon_installation()
         try:
             return next(installation.steps)
         except StopIteration:
@@ -164,13 +164,13 @@ class SnapshotInstaller:
         if self._receiver is not None:
             self._receiver.close()
 
-    def _abandon(self) -> None:
+    def _abandon_installation(self) -> None:
         installation, self.installation = self.installation, None
         if installation is not None and self._store is not None:
             installation.steps.close()
             self._store.remove(installation.snapshot.name)
 
-    def _install(self, installation: Installation) -> None:
+    def _install(self, installation: PendingInstallation) -> None:
         """Make a loaded snapshot durable and reset the log to it.
 
         The state machine loads the snapshot first, because it may be unable to read it. A crash in between leaves
@@ -179,10 +179,10 @@ class SnapshotInstaller:
         replica, store, snapshot = self._replica, self._store, installation.snapshot
         info = snapshot.info
         assert store is not None  # noqa: S101 - a receiver has a store
-        store.adopt(snapshot.name, info)
+        store.commit_temporary(snapshot.name, info)
         recovery.reset(replica.journal, info)
         replica.raft.continue_from(info.index)
         self._membership.installed(installation.members)
-        store.drop_older()
+        store.remove_older_snapshots()
         replica.bytes_since_snapshot = 0
         replica.stats.snapshots_installed += 1

@@ -49,7 +49,7 @@ WINDOW_CHUNKS = 4
 
 
 @dataclass(slots=True)
-class _Sending:
+class _PeerTransfer:
     """The progress of a snapshot transfer to one peer.
 
     `offer_stamp` identifies the last offer, and `offer_sent` is the number of bytes sent before it.
@@ -68,7 +68,7 @@ class SnapshotSender:
 
     store: SnapshotStore
     offer_every_s: float
-    to: dict[str, _Sending] = field(default_factory=dict)
+    to: dict[str, _PeerTransfer] = field(default_factory=dict)
 
     def needed(
         self, peer: str, *, term: int, first_index: int, now: float, new_stamp: Callable[[], int]
@@ -77,47 +77,49 @@ class SnapshotSender:
 
         Return None if there is no snapshot, or the last offer was too recent.
         """
-        sending = self.to.get(peer)
-        if sending is not None and sending.reader.info.index < first_index:
+        transfer = self.to.get(peer)
+        if transfer is not None and transfer.reader.info.index < first_index:
             # The log no longer continues from this snapshot, so a newer one exists. Send that instead.
             self.cancel(peer)
-            sending = None
-        if sending is None:
+            transfer = None
+        if transfer is None:
             if self.store.newest is None:
                 return None
-            sending = self.to[peer] = _Sending(self.store.open(self.store.newest))
-        if now < sending.offered_at + self.offer_every_s:
+            transfer = self.to[peer] = _PeerTransfer(self.store.open(self.store.newest))
+        if now < transfer.offered_at + self.offer_every_s:
             return None
-        sending.offered_at = now
-        sending.offer_stamp, sending.offer_sent = new_stamp(), sending.sent
-        info = sending.reader.info
+        transfer.offered_at = now
+        transfer.offer_stamp, transfer.offer_sent = new_stamp(), transfer.sent
+        info = transfer.reader.info
         return SnapshotOffer(
-            term, sending.offer_stamp, info.index, info.term, info.length, info.digest
+            term, transfer.offer_stamp, info.index, info.term, info.length, info.digest
         )
 
     def answered(
-        self, peer: str, answer: SnapshotAnswer, *, term: int, new_stamp: Callable[[], int]
+        self, peer: str, response: SnapshotAnswer, *, term: int, new_stamp: Callable[[], int]
     ) -> list[SnapshotChunk]:
         """Process a peer's transfer progress and return the snapshot chunks to send next."""
-        sending = self.to.get(peer)
-        if sending is None or sending.reader.info.index != answer.index:
+        transfer = self.to.get(peer)
+        if transfer is None or transfer.reader.info.index != response.index:
             return []
-        info = sending.reader.info
-        if answer.refused:
-            self._check_own(sending)
-            sending.sent = 0
-        elif answer.stamp == sending.offer_stamp and answer.received < sending.offer_sent:
-            sending.sent = min(sending.sent, answer.received)
+        info = transfer.reader.info
+        if response.refused:
+            self._verify_local_snapshot(transfer)
+            transfer.sent = 0
+        elif response.stamp == transfer.offer_stamp and response.received < transfer.offer_sent:
+            transfer.sent = min(transfer.sent, response.received)
         # The peer may be ahead, having kept data from an earlier connection.
-        sending.sent = max(sending.sent, min(answer.received, info.length))
+        transfer.sent = max(transfer.sent, min(response.received, info.length))
         chunks = []
-        end = min(info.length, answer.received + WINDOW_CHUNKS * SNAPSHOT_CHUNK_BYTES)
-        while sending.sent < end:
-            data = sending.reader.read(sending.sent, SNAPSHOT_CHUNK_BYTES)
+        end = min(info.length, response.received + WINDOW_CHUNKS * SNAPSHOT_CHUNK_BYTES)
+        while transfer.sent < end:
+            data = transfer.reader.read(transfer.sent, SNAPSHOT_CHUNK_BYTES)
             if not data:
-                raise SnapshotError(f"snapshot {self.store.path(info.index)} was truncated while being sent; check the disk")
-            chunks.append(SnapshotChunk(term, new_stamp(), info.index, sending.sent, data))
-            sending.sent += len(data)
+                raise SnapshotError(
+                    f"snapshot {self.store.path(info.index)} was truncated while being sent; check the disk"
+                )
+            chunks.append(SnapshotChunk(term, new_stamp(), info.index, transfer.sent, data))
+            transfer.sent += len(data)
         return chunks
 
     def acknowledged(self, peer: str, index: int) -> bool:
@@ -125,29 +127,29 @@ class SnapshotSender:
 
         Return True if a transfer ended and the snapshot had been sent completely.
         """
-        sending = self.to.get(peer)
-        if sending is None or index < sending.reader.info.index:
+        transfer = self.to.get(peer)
+        if transfer is None or index < transfer.reader.info.index:
             return False
         self.cancel(peer)
-        return sending.sent == sending.reader.info.length
+        return transfer.sent == transfer.reader.info.length
 
     def cancel(self, peer: str) -> None:
         """Cancel the snapshot transfer to `peer`, if any."""
-        sending = self.to.pop(peer, None)
-        if sending is not None:
-            sending.reader.close()
+        transfer = self.to.pop(peer, None)
+        if transfer is not None:
+            transfer.reader.close()
 
     def close(self) -> None:
         """Cancel all snapshot transfers."""
         for peer in list(self.to):
             self.cancel(peer)
 
-    def _check_own(self, sending: _Sending) -> None:
+    def _verify_local_snapshot(self, transfer: _PeerTransfer) -> None:
         """Verify the local snapshot file after a peer rejected its contents.
 
         With a corrupt file this node could not restart, and must not keep offering it.
         """
-        index = sending.reader.info.index
+        index = transfer.reader.info.index
         if self.store.newest is None or self.store.newest.index != index:
             return
         try:
@@ -155,7 +157,7 @@ class SnapshotSender:
         except SnapshotFileError as unreadable:
             raise SnapshotError(
                 f"{self.store.path(index)}: {unreadable}. A peer refused this corrupt snapshot. Replace this node, "
-"starting it with an empty data directory"
+                "starting it with an empty data directory"
             ) from unreadable
 
 
@@ -166,7 +168,7 @@ class SnapshotReceiver:
     store: SnapshotStore
     _writer: SnapshotWriter | None = None
 
-    def offered(self, info: SnapshotInfo) -> int:
+    def accept_offer(self, info: SnapshotInfo) -> int:
         """Start or resume receiving a snapshot, and return the number of bytes already received.
 
         A partly received different snapshot is discarded.
@@ -174,20 +176,20 @@ class SnapshotReceiver:
         writer = self._writer
         if writer is None or writer.info != info:
             self.discard()
-            writer = self._writer = self._guarded(lambda: self.store.receive(info))
+            writer = self._writer = self._wrap_disk_errors(lambda: self.store.receive(info))
         return writer.received
 
-    def take(self, index: int, offset: int, data: bytes) -> int | None:
+    def receive_chunk(self, index: int, offset: int, data: bytes) -> int | None:
         """Store a snapshot chunk and return the total bytes received, or None if the chunk is not the next one."""
         writer = self._writer
         if writer is None or writer.info.index != index or writer.received != offset:
             return None
         if offset + len(data) > writer.info.length:
             return None
-        self._guarded(lambda: writer.write(data))
+        self._wrap_disk_errors(lambda: writer.write(data))
         return writer.received
 
-    def complete(self) -> SnapshotWriter | None:
+    def finish_if_complete(self) -> SnapshotWriter | None:
         """Verify, sync and return the received snapshot, or return None if it is incomplete.
 
         Raises:
@@ -197,7 +199,7 @@ class SnapshotReceiver:
         if writer is None or not writer.is_complete:
             return None
         try:
-            self._guarded(writer.finish)
+            self._wrap_disk_errors(writer.finish)
         except SnapshotFileError:
             self.discard()
             raise
@@ -208,7 +210,7 @@ class SnapshotReceiver:
         """Delete the partly received snapshot."""
         writer, self._writer = self._writer, None
         if writer is not None:
-            self._guarded(writer.discard)
+            self._wrap_disk_errors(writer.discard)
 
     def close(self) -> None:
         """Close the partly received snapshot, leaving its file for the next startup to remove."""
@@ -217,11 +219,11 @@ class SnapshotReceiver:
             self._writer = None
 
     @staticmethod
-    def _guarded(step: Callable[[], T]) -> T:
+    def _wrap_disk_errors(step: Callable[[], T]) -> T:
         try:
             return step()
         except OSError as error:
             raise SnapshotError(
                 f"the leader's snapshot cannot be written: {error}. Free disk space or repair the disk, then start the "
-"node again"
+                "node again"
             ) from error

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from dataclasses import dataclass
 from contextlib import closing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from crc32c import crc32c
@@ -42,7 +42,7 @@ This also applies to the subprocess, because the node's syncs may wait for other
 """
 
 PREFIX = "snapshot-"
-_DIGITS = 20
+_INDEX_DIGITS = 20
 _HEADER = struct.Struct("<8sIHHQQQ32s")
 _CRC = struct.Struct("<I")
 _FLAG_INSTALLED = 1
@@ -83,10 +83,10 @@ class Header:
 
 def file_name(index: int) -> str:
     """Return the file name of the snapshot at `index`, zero-padded so that names sort by index."""
-    return f"{PREFIX}{index:0{_DIGITS}d}"
+    return f"{PREFIX}{index:0{_INDEX_DIGITS}d}"
 
 
-def index_of(name: str) -> int:
+def parse_snapshot_index(name: str) -> int:
     """Return the log index in a snapshot's file name, or 0 for temporary and unrelated files."""
     digits = name.removeprefix(PREFIX)
     is_number = digits.isascii() and digits.isdigit()
@@ -108,14 +108,18 @@ def encode_header(header: Header) -> bytes:
     )
     body = (fields + cluster).ljust(HEADER_BYTES - _CRC.size, b"\0")
     if len(body) != HEADER_BYTES - _CRC.size:
-        raise ValueError(f"a cluster name of {len(cluster)} bytes does not fit in a snapshot header; shorten it")
+        raise ValueError(
+            f"a cluster name of {len(cluster)} bytes does not fit in a snapshot header; shorten it"
+        )
     return body + _CRC.pack(crc32c(body))
 
 
 def decode_header(data: bytes) -> Header:
     """Decode and validate a snapshot header, raising `SnapshotFileError` if it is invalid."""
     if len(data) < HEADER_BYTES:
-        raise SnapshotFileError(f"the snapshot is truncated: only {len(data)} bytes, but its header needs {HEADER_BYTES}")
+        raise SnapshotFileError(
+            f"the snapshot is truncated: only {len(data)} bytes, but its header needs {HEADER_BYTES}"
+        )
     body = data[: HEADER_BYTES - _CRC.size]
     magic, version, flags, name_bytes, index, term, length, digest = _HEADER.unpack_from(data)
     if magic != MAGIC:
@@ -123,7 +127,7 @@ def decode_header(data: bytes) -> Header:
     if version != FORMAT_VERSION:
         raise SnapshotFileError(
             f"unsupported format version {version} (expected {FORMAT_VERSION}); if a newer version of holdfast wrote"
-" this snapshot, start that version"
+            " this snapshot, start that version"
         )
     if _CRC.unpack_from(data, len(body))[0] != crc32c(body):
         raise SnapshotFileError("the snapshot header's checksum is wrong")
@@ -131,21 +135,24 @@ def decode_header(data: bytes) -> Header:
     return Header(SnapshotInfo(index, term, length, digest), cluster, bool(flags & _FLAG_INSTALLED))
 
 
-class Readable(Protocol):
+class ReadableFile(Protocol):
     """The read-only file operations needed to verify a snapshot."""
 
-    def size(self) -> int: 
+    def size(self) -> int:
         """Return the file size in bytes."""
-    def read(self, offset: int, length: int) -> bytes: 
+
+    def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`."""
 
 
-def check_file(file: Readable) -> Header:
+def check_file(file: ReadableFile) -> Header:
     """Verify a snapshot file's size and checksums and return its header, or raise `SnapshotFileError`."""
     header = decode_header(file.read(0, HEADER_BYTES))
     size = HEADER_BYTES + header.info.length
     if file.size() != size:
-        raise SnapshotFileError(f"the snapshot file has {file.size()} bytes, the header says {size}")
+        raise SnapshotFileError(
+            f"the snapshot file has {file.size()} bytes, the header says {size}"
+        )
     digest = hashlib.sha256()
     for offset in range(HEADER_BYTES, size, PIECE_BYTES):
         digest.update(file.read(offset, min(PIECE_BYTES, size - offset)))
@@ -163,7 +170,7 @@ def inspect(path: Path) -> tuple[Header, bytes]:
         SnapshotFileError: The file is not a valid snapshot.
         OSError: The file cannot be read.
     """
-    file = _ReadOnly(path)
+    file = _ReadOnlyFile(path)
     header = check_file(file)
     return header, file.read(HEADER_BYTES, header.info.length)
 
@@ -177,7 +184,7 @@ class SnapshotWriter:
         self.received = 0
         self._files = files
         self._digest = hashlib.sha256()
-        self._unsynced = 0
+        self._unsynced_bytes = 0
         self._file: File | None = files.create(name)
         self._file.write(0, encode_header(header))
 
@@ -189,9 +196,9 @@ class SnapshotWriter:
         self._file.write(HEADER_BYTES + self.received, data)
         self._digest.update(data)
         self.received += len(data)
-        self._unsynced += len(data)
-        if self._unsynced >= SYNC_BYTES:
-            self._unsynced = 0
+        self._unsynced_bytes += len(data)
+        if self._unsynced_bytes >= SYNC_BYTES:
+            self._unsynced_bytes = 0
             self._file.sync()
 
     def write_all(self, payload: bytes) -> None:
@@ -210,7 +217,7 @@ class SnapshotWriter:
         if not self.is_complete or self._digest.digest() != self.info.digest:
             raise SnapshotFileError(
                 f"the received snapshot ({self.received} bytes) does not match the announced length ({self.info.length} "
-"bytes) or SHA-256"
+                "bytes) or SHA-256"
             )
         self._file.sync()
         self.close()
@@ -255,8 +262,8 @@ class SnapshotStore:
         """The current snapshot, from which the journal continues."""
         self._files = files
         self._cluster = cluster
-        self._life = life
-        self._temporaries = 0
+        self._boot = life
+        self._temporary_count = 0
 
     def path(self, index: int) -> Path:
         """Return the path of the snapshot at log index `index`."""
@@ -264,7 +271,7 @@ class SnapshotStore:
 
     def indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
-        return sorted(filter(None, map(index_of, self._files.names())), reverse=True)
+        return sorted(filter(None, map(parse_snapshot_index, self._files.names())), reverse=True)
 
     def load(self, index: int) -> tuple[Header, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
@@ -284,7 +291,9 @@ class SnapshotStore:
                 f"the snapshot belongs to cluster {header.cluster}, not to {self._cluster}"
             )
         if header.info.index != index:
-            raise SnapshotFileError(f"the snapshot holds the state at entry {header.info.index}, but its file name says {index}")
+            raise SnapshotFileError(
+                f"the snapshot holds the state at entry {header.info.index}, but its file name says {index}"
+            )
         return header, payload
 
     def open(self, info: SnapshotInfo) -> SnapshotReader:
@@ -296,8 +305,8 @@ class SnapshotStore:
 
     def new_temporary_name(self, index: int) -> str:
         """Return a unique temporary file name for a snapshot at `index`."""
-        self._temporaries += 1
-        return f"{file_name(index)}.{self._life}-{self._temporaries}{TEMPORARY_SUFFIX}"
+        self._temporary_count += 1
+        return f"{file_name(index)}.{self._boot}-{self._temporary_count}{TEMPORARY_SUFFIX}"
 
     def receive(self, info: SnapshotInfo) -> SnapshotWriter:
         """Create a writer for a snapshot arriving from the leader."""
@@ -313,7 +322,7 @@ class SnapshotStore:
             where = self._files.path / complete.name
             raise SnapshotError(f"{where} cannot be read: {error}") from error
 
-    def adopt(self, name: str, info: SnapshotInfo) -> None:
+    def commit_temporary(self, name: str, info: SnapshotInfo) -> None:
         """Rename a finished temporary file durably, making it the current snapshot.
 
         Raises:
@@ -327,21 +336,29 @@ class SnapshotStore:
             if (header.info, header.cluster) != (info, self._cluster):
                 raise SnapshotFileError(f"{name} contains another snapshot than the one expected")
             if size != HEADER_BYTES + info.length:
-                raise SnapshotFileError(f"the snapshot file has {size} bytes, {HEADER_BYTES + info.length} were expected")
+                raise SnapshotFileError(
+                    f"the snapshot file has {size} bytes, {HEADER_BYTES + info.length} were expected"
+                )
             self._files.rename(name, file_name(info.index))
             self._files.sync()
         except OSError as error:
             where = self._files.path / name
-            raise SnapshotError(f"snapshot {where} cannot be renamed to its final name: {error}; check the disk") from error
+            raise SnapshotError(
+                f"snapshot {where} cannot be renamed to its final name: {error}; check the disk"
+            ) from error
         self.newest = info
 
-    def drop_older(self) -> None:
+    def remove_older_snapshots(self) -> None:
         """Remove all snapshots older than the current one; trim or reset the journal first."""
         if self.newest is None:
             return
-        self._remove(name for name in self._files.names() if 0 < index_of(name) < self.newest.index)
+        self._remove(
+            name
+            for name in self._files.names()
+            if 0 < parse_snapshot_index(name) < self.newest.index
+        )
 
-    def drop_temporaries(self) -> None:
+    def remove_temporary_files(self) -> None:
         """Remove leftover temporary snapshot files; safe only at startup, before any writer exists."""
         self._remove(
             name
@@ -358,7 +375,9 @@ class SnapshotStore:
             for name in list(names):
                 self._files.remove(name)
         except OSError as error:
-            raise SnapshotError(f"old snapshot files in {self._files.path} cannot be removed: {error}; check the disk") from error
+            raise SnapshotError(
+                f"old snapshot files in {self._files.path} cannot be removed: {error}; check the disk"
+            ) from error
 
 
 def write_snapshot(
@@ -379,7 +398,7 @@ def write_snapshot(
     return info
 
 
-class _ReadOnly:
+class _ReadOnlyFile:
     """A read-only file that is reopened for every read, so it needs no closing."""
 
     def __init__(self, path: Path) -> None:

@@ -3,7 +3,7 @@
 A directory is used only under its lock, and only by the node and cluster that it was created for. Any other directory
 is rejected before anything in it changes. The journal keeps its files beside these:
 
-* `lock`: the running node's flock; contains its process id.
+* `lock_directory`: the running node's flock; contains its process id.
 * `identity.json`: format, cluster, node and a random directory id; written once.
 * `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
   so two starts never share a number. A file without a checksum was written by an operator.
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FORMAT_VERSION = 1
-LOCK_NAME = "lock"
-IDENTITY_NAME = "identity.json"
-BOOT_NAME = "boot"
+LOCK_FILE = "lock"
+IDENTITY_FILE = "identity.json"
+BOOT_COUNTER_FILE = "boot"
 LIMITS_NAME = "limits"
 ID_BYTES = 16  # random: two directories never share an id
 
@@ -79,14 +79,18 @@ class DataDirectory:
         try:
             files = (disk or OsDisk()).directory(path)
         except OSError as error:
-            raise EngineFailure(f"data directory {path} cannot be used: {error}; check the path and its permissions") from error
+            raise EngineFailure(
+                f"data directory {path} cannot be used: {error}; check the path and its permissions"
+            ) from error
         try:
-            lock(files)
-            identity = _identity(files, cluster=cluster, node=node, new_id=new_id)
-            return cls(files, cluster, node, identity, _next_boot(files))
+            lock_directory(files)
+            identity = _load_or_create_identity(files, cluster=cluster, node=node, new_id=new_id)
+            return cls(files, cluster, node, identity, _increment_boot_counter(files))
         except OSError as error:
             files.close()
-            raise EngineFailure(f"data directory {path} cannot be used: {error}; check its permissions and free space") from error
+            raise EngineFailure(
+                f"data directory {path} cannot be used: {error}; check its permissions and free space"
+            ) from error
         except EngineFailure:
             files.close()
             raise
@@ -96,10 +100,10 @@ class DataDirectory:
         self.files.close()
 
 
-def lock(files: Directory) -> None:
+def lock_directory(files: Directory) -> None:
     """Lock the data directory for this process, or raise `EngineFailure` if it is in use."""
     try:
-        files.lock(LOCK_NAME, str(os.getpid()))
+        files.lock(LOCK_FILE, str(os.getpid()))
     except Locked as locked:
         holder = f"pid {locked.args[0]}" if locked.args[0] else "pid unknown"
         raise EngineFailure(
@@ -108,42 +112,44 @@ def lock(files: Directory) -> None:
         ) from None
 
 
-def _identity(files: Directory, *, cluster: str, node: str, new_id: Callable[[int], str]) -> str:
+def _load_or_create_identity(
+    files: Directory, *, cluster: str, node: str, new_id: Callable[[int], str]
+) -> str:
     """Verify that the directory belongs to this node and return its id, initializing a new directory."""
     names = files.names()
-    if IDENTITY_NAME not in names:
-        return _first_identity(files, names, cluster=cluster, node=node, new_id=new_id)
-    where = files.path / IDENTITY_NAME
+    if IDENTITY_FILE not in names:
+        return _initialize_directory(files, names, cluster=cluster, node=node, new_id=new_id)
+    where = files.path / IDENTITY_FILE
     fields: dict[str, object] = {}
     with contextlib.suppress(ValueError):
-        decoded = json.loads(read_file(files, IDENTITY_NAME))
+        decoded = json.loads(read_file(files, IDENTITY_FILE))
         fields = decoded if isinstance(decoded, dict) else {}
     version = fields.get("format")
     if isinstance(version, int) and version > FORMAT_VERSION:
         raise EngineFailure(
             f"{where} has format {version}, but this version reads formats up to {FORMAT_VERSION}; start the newer "
-"version of holdfast that wrote it"
+            "version of holdfast that wrote it"
         )
     identity = fields.get("id")
-    known = fields.get("cluster"), fields.get("node")
-    if version != FORMAT_VERSION or not isinstance(identity, str) or not _is_id(identity):
+    stored = fields.get("cluster"), fields.get("node")
+    if version != FORMAT_VERSION or not isinstance(identity, str) or not _is_directory_id(identity):
         raise EngineFailure(
             f"{where} cannot be read; restore it from a copy of the same data directory, or replace the node, "
-"starting it with an empty data directory"
+            "starting it with an empty data directory"
         )
-    if known != (cluster, node):
+    if stored != (cluster, node):
         raise EngineFailure(
-            f"data directory {files.path} belongs to node {known[1]} of cluster {known[0]}, not to node {node} of "
-f"cluster {cluster}; nothing in it was changed. Check `data_dir` in the configuration"
+            f"data directory {files.path} belongs to node {stored[1]} of cluster {stored[0]}, not to node {node} of "
+            f"cluster {cluster}; nothing in it was changed. Check `data_dir` in the configuration"
         )
     return identity
 
 
-def _is_id(text: str) -> bool:
+def _is_directory_id(text: str) -> bool:
     return len(text) == 2 * ID_BYTES and all(digit in "0123456789abcdef" for digit in text)
 
 
-def _first_identity(
+def _initialize_directory(
     files: Directory,
     names: list[str],
     *,
@@ -155,14 +161,19 @@ def _first_identity(
 
     The boot counter is written first, because an identity file without one is treated as damage.
     """
-    ours = {LOCK_NAME, BOOT_NAME, BOOT_NAME + TEMPORARY_SUFFIX, IDENTITY_NAME + TEMPORARY_SUFFIX}
-    if others := [name for name in names if name not in ours and name != "lost+found"]:
+    expected_names = {
+        LOCK_FILE,
+        BOOT_COUNTER_FILE,
+        BOOT_COUNTER_FILE + TEMPORARY_SUFFIX,
+        IDENTITY_FILE + TEMPORARY_SUFFIX,
+    }
+    if others := [name for name in names if name not in expected_names and name != "lost+found"]:
         raise EngineFailure(
-            f"data directory {files.path} is not empty ({others[0]}) and has no {IDENTITY_NAME}; use an empty or new"
-" directory, or restore that file"
+            f"data directory {files.path} is not empty ({others[0]}) and has no {IDENTITY_FILE}; use an empty or new"
+            " directory, or restore that file"
         )
     identity = new_id(ID_BYTES)
-    write_boots(files, 0)
+    write_boot_counter(files, 0)
     write_identity(files, cluster=cluster, node=node, identity=identity)
     return identity
 
@@ -170,7 +181,7 @@ def _first_identity(
 def write_identity(files: Directory, *, cluster: str, node: str, identity: str) -> None:
     """Write `identity.json`, which marks a new data directory as complete and so must come last."""
     fields = {"format": FORMAT_VERSION, "cluster": cluster, "node": node, "id": identity}
-    replace_file(files, IDENTITY_NAME, (json.dumps(fields, indent=2) + "\n").encode())
+    replace_file(files, IDENTITY_FILE, (json.dumps(fields, indent=2) + "\n").encode())
 
 
 def check_limits(files: Directory, digest: bytes) -> None:
@@ -183,41 +194,41 @@ def check_limits(files: Directory, digest: bytes) -> None:
         EngineFailure: The limits differ.
     """
     try:
-        known = read_file(files, LIMITS_NAME)
+        stored = read_file(files, LIMITS_NAME)
     except FileNotFoundError:
         replace_file(files, LIMITS_NAME, digest.hex().encode() + b"\n")
         return
-    if known != digest.hex().encode() + b"\n":
+    if stored != digest.hex().encode() + b"\n":
         raise EngineFailure(
             f"the log in {files.path} was written under other `limits` or `quotas` than those now configured, so "
-"replaying it would give different results; put the old values back. To change them, back up the "
-"cluster, stop it, and restore it with the new values"
+            "replaying it would give different results; put the old values back. To change them, back up the "
+            "cluster, stop it, and restore it with the new values"
         )
 
 
-def _next_boot(files: Directory) -> int:
+def _increment_boot_counter(files: Directory) -> int:
     text = b""
     with contextlib.suppress(FileNotFoundError):
-        text = read_file(files, BOOT_NAME)
-    boots = parse_boots(text)
+        text = read_file(files, BOOT_COUNTER_FILE)
+    boots = parse_boot_counter(text)
     if boots is None:
         # A guessed number could repeat an earlier one. The lock table would then skip this node's operations or apply
         # them twice.
         raise EngineFailure(
-            f"{files.path / BOOT_NAME} cannot be read; write into it a number that is larger than any `boot` counter"
-" in this node's logs, followed by a newline"
+            f"{files.path / BOOT_COUNTER_FILE} cannot be read; write into it a number that is larger than any `boot` counter"
+            " in this node's logs, followed by a newline"
         )
-    write_boots(files, boots + 1)
+    write_boot_counter(files, boots + 1)
     return boots + 1
 
 
-def write_boots(files: Directory, boots: int) -> None:
+def write_boot_counter(files: Directory, boots: int) -> None:
     """Write the boot counter file, with its checksum, atomically."""
     number = b"%d" % boots
-    replace_file(files, BOOT_NAME, b"%s %08x\n" % (number, crc32c(number)))
+    replace_file(files, BOOT_COUNTER_FILE, b"%s %08x\n" % (number, crc32c(number)))
 
 
-def parse_boots(text: bytes) -> int | None:
+def parse_boot_counter(text: bytes) -> int | None:
     """Parse the boot counter file, returning None if it is damaged."""
     number, _, checksum = text.removesuffix(b"\n").partition(b" ")
     if not text.endswith(b"\n") or not number.isdigit():

@@ -24,10 +24,12 @@ if TYPE_CHECKING:
 TEMPORARY_SUFFIX = ".tmp"
 DIRECTORY_MODE = 0o700  # entries contain keys, which may be personal data
 FILE_MODE = 0o600
-LARGE_BYTES = 1 << 20  # freeing this much takes about as long as starting a thread
-FREED_BYTES = 2 << 20  # a large removed file is truncated in steps of this size
-FREED_EVERY_SECONDS = 0.01
-ZEROS_CHUNK_BYTES = 1 << 20  # write size for filling a file with zeros where fallocate is unavailable
+LARGE_FILE_BYTES = 1 << 20  # freeing this much takes about as long as starting a thread
+TRUNCATE_STEP_BYTES = 2 << 20  # a large removed file is truncated in steps of this size
+TRUNCATE_INTERVAL_SECONDS = 0.01
+ZEROS_CHUNK_BYTES = (
+    1 << 20
+)  # write size for filling a file with zeros where fallocate is unavailable
 
 
 class Locked(Exception):
@@ -41,7 +43,7 @@ class File(Protocol):
     def name(self) -> str:
         """The file's name within its directory."""
 
-    def size(self) -> int: 
+    def size(self) -> int:
         """Return the file size in bytes."""
 
     def read(self, offset: int, length: int) -> bytes:
@@ -59,7 +61,7 @@ class File(Protocol):
     def sync(self) -> None:
         """Flush the file's contents and size to disk."""
 
-    def close(self) -> None: 
+    def close(self) -> None:
         """Close the file."""
 
 
@@ -76,13 +78,13 @@ class Directory(Protocol):
     def create(self, name: str) -> File:
         """Create an empty file, truncating any existing file of that name."""
 
-    def open(self, name: str) -> File: 
+    def open(self, name: str) -> File:
         """Open an existing file for reading and writing."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file atomically, replacing `new`; the change is durable after `sync`."""
 
-    def remove(self, name: str) -> None: 
+    def remove(self, name: str) -> None:
         """Remove a file; the change is durable after `sync`."""
 
     def sync(self) -> None:
@@ -97,7 +99,7 @@ class Directory(Protocol):
             DirectoryLocked: The lock is already held.
         """
 
-    def close(self) -> None: 
+    def close(self) -> None:
         """Release the directory lock, if held."""
 
 
@@ -118,8 +120,6 @@ def replace_file(directory: Directory, name: str, data: bytes) -> None:
         file.sync()
     directory.rename(name + TEMPORARY_SUFFIX, name)
     directory.sync()
-
-
 
 
 def read_file(directory: Directory, name: str) -> bytes:
@@ -182,8 +182,10 @@ class OsDirectory:
         except BaseException:
             os.close(descriptor)
             raise
-        if size > LARGE_BYTES:
-            threading.Thread(target=_give_back, args=(descriptor, size), daemon=True).start()
+        if size > LARGE_FILE_BYTES:
+            threading.Thread(
+                target=_free_space_gradually, args=(descriptor, size), daemon=True
+            ).start()
         else:
             os.close(descriptor)
 
@@ -245,29 +247,29 @@ class OsFile:
 
     def reserve(self, size: int) -> None:
         """Preallocate the file to `size` bytes, restoring its previous size on failure."""
-        present = self.size()
-        if present >= size:
+        current_size = self.size()
+        if current_size >= size:
             return
         try:
-            self._grow(present, size)
+            self._grow(current_size, size)
         except OSError:
-            os.ftruncate(self._descriptor, present)
+            os.ftruncate(self._descriptor, current_size)
             raise
 
-    def _grow(self, present: int, size: int) -> None:
+    def _grow(self, current_size: int, size: int) -> None:
         if sys.platform == "darwin":
             zeros = bytes(ZEROS_CHUNK_BYTES)
-            for offset in range(present, size, ZEROS_CHUNK_BYTES):
+            for offset in range(current_size, size, ZEROS_CHUNK_BYTES):
                 self.write(offset, zeros[: size - offset])
         else:
             # Preallocation costs nothing up front and syncs as fast as written zeros (median 115 and 127 us, against
             # 171 us for an append that grows the file).
-            os.posix_fallocate(self._descriptor, present, size - present)
+            os.posix_fallocate(self._descriptor, current_size, size - current_size)
 
     def sync(self) -> None:
         """Flush the file's contents and size to disk."""
         if "F_FULLFSYNC" in vars(fcntl):  # cheaper than looking up a missing attribute
-            _sync(self._descriptor, getattr(os, "fdatasync", os.fsync))
+            _sync_descriptor(self._descriptor, getattr(os, "fdatasync", os.fsync))
         else:
             os.fdatasync(self._descriptor)
 
@@ -276,7 +278,7 @@ class OsFile:
         os.close(self._descriptor)
 
 
-def _give_back(descriptor: int, size: int) -> None:
+def _free_space_gradually(descriptor: int, size: int) -> None:
     """Truncate an unlinked file in small steps, then close it.
 
     A sync of any other file waits until the file system has recorded all freed space, which takes tens of milliseconds
@@ -285,8 +287,8 @@ def _give_back(descriptor: int, size: int) -> None:
     try:
         if os.fstat(descriptor).st_nlink or _is_open_elsewhere(descriptor):
             return  # a hard link or a reader still needs the contents
-        for end in range(size - FREED_BYTES, 0, -FREED_BYTES):
-            time.sleep(FREED_EVERY_SECONDS)
+        for end in range(size - TRUNCATE_STEP_BYTES, 0, -TRUNCATE_STEP_BYTES):
+            time.sleep(TRUNCATE_INTERVAL_SECONDS)
             os.ftruncate(descriptor, end)
     finally:
         os.close(descriptor)
@@ -311,12 +313,12 @@ def _is_open_elsewhere(descriptor: int) -> bool:
 def _sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        _sync(descriptor, os.fsync)
+        _sync_descriptor(descriptor, os.fsync)
     finally:
         os.close(descriptor)
 
 
-def _sync(descriptor: int, plain: Callable[[int], None]) -> None:
+def _sync_descriptor(descriptor: int, fallback: Callable[[int], None]) -> None:
     """Flush a descriptor with F_FULLFSYNC where supported, and with `fallback` otherwise.
 
     On macOS, `fsync` does not flush the drive's cache. F_FULLFSYNC does, but network file systems may not support it.
@@ -326,11 +328,11 @@ def _sync(descriptor: int, plain: Callable[[int], None]) -> None:
         try:
             fcntl.fcntl(descriptor, full)
         except OSError as error:
-            if error.errno not in _NOT_KNOWN_THERE:
+            if error.errno not in _UNSUPPORTED_ERRNOS:
                 raise
         else:
             return
-    plain(descriptor)
+    fallback(descriptor)
 
 
-_NOT_KNOWN_THERE = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+_UNSUPPORTED_ERRNOS = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)

@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, File, read_file, replace_file
 from holdfast_coordinator.raft.storage.segments import Entry, GroupHeader, SegmentHeader
-from holdfast_coordinator.raft.storage.vote import VOTE_NAME, VoteFile
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ RESERVE_BYTES = 4 << 20
 This is part of the format: a segment is considered truncated unless its size is a multiple of this value or that of a
 bare header.
 """
-WRITTEN_AHEAD_BYTES = 256 << 10
+ZERO_FILL_AHEAD_BYTES = 256 << 10
 """How many zero bytes are written ahead when the journal reaches unwritten preallocated space.
 
 The file system must record the first write to a preallocated block, which would up to double the time of a small sync.
@@ -55,10 +55,10 @@ The file system must record the first write to a preallocated block, which would
 COMMAND_BYTES_MAX = 64 << 20
 """The maximum size of a log entry's command; a larger one indicates a bug in the caller."""
 
-_PREFIX, _SUFFIX = "journal-", ".segment"
-_ADVICE = (
+_SEGMENT_PREFIX, _SEGMENT_SUFFIX = "journal-", ".segment"
+_RECOVERY_ADVICE = (
     "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran, or "
-"replace the node, starting it with an empty data directory"
+    "replace the node, starting it with an empty data directory"
 )
 
 
@@ -94,24 +94,24 @@ class Journal(list[Entry]):
         self._failure: str | None = None
         self._is_changed = False
         """Whether the journal was modified since the last sync, even if the change was undone."""
-        self._next = 1  # the required index of the next entry; 0 after `clear` allows any
+        self._next_index = 1  # the required index of the next entry; 0 after `clear` allows any
         self._commit_index = 1
         # The values in the last group on disk. The next sync writes what differs from them in memory.
-        self._disk_first = 1
-        self._disk_next = 1
+        self._disk_first_index = 1
+        self._disk_next_index = 1
         self._disk_commit_index = 1
-        self._reset = False
+        self._was_cleared = False
         self._sealed = True
         # The write position of the next group.
-        self._number = 0
-        self._group = 1
-        self._chain = 0
+        self._segment_number = 0
+        self._next_group = 1
+        self._chain_crc = 0
         self._offset = 0
-        self._reserved = 0
-        self._written = 0  # the end of the written part of the segment, zeros included
+        self._reserved_bytes = 0
+        self._written_bytes = 0  # the end of the written part of the segment, zeros included
         # Pairs of segment number and the lowest index whose current entry is in that segment or a later one.
-        self._starts: list[tuple[int, int]] = []
-        # Bytes of each segment but the newest, whose size is `_reserved`.
+        self._segment_starts: list[tuple[int, int]] = []
+        # Bytes of each segment but the newest, whose size is `_reserved_bytes`.
         self._closed_bytes: dict[int, int] = {}
         self._is_torn = False
         self._last_group = (segments.GROUPS_OFFSET, b"")
@@ -137,25 +137,29 @@ class Journal(list[Entry]):
     @property
     def segment_count(self) -> int:
         """The number of segment files in the journal."""
-        return len(self._starts)
+        return len(self._segment_starts)
 
     @property
     def disk_bytes(self) -> int:
         """The total size of the segment files, including preallocated space."""
-        return sum(self._closed_bytes.values()) + self._reserved
+        return sum(self._closed_bytes.values()) + self._reserved_bytes
 
     # -- pysyncobj's protocol ------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry in memory; its index must directly follow the last entry's."""
         if self._failure is not None:
-            self._check()
-        if idx != self._next and self._next:
-            raise JournalError(f"log entry {idx} cannot follow entry {self._next - 1}: indexes must be consecutive")
+            self._raise_if_failed()
+        if idx != self._next_index and self._next_index:
+            raise JournalError(
+                f"log entry {idx} cannot follow entry {self._next_index - 1}: indexes must be consecutive"
+            )
         if len(command) > COMMAND_BYTES_MAX:
-            raise JournalError(f"a log entry of {len(command)} bytes is too large; at most {COMMAND_BYTES_MAX} are allowed")
+            raise JournalError(
+                f"a log entry of {len(command)} bytes is too large; at most {COMMAND_BYTES_MAX} are allowed"
+            )
         self.append((command, idx, term))
-        self._next = idx + 1
+        self._next_index = idx + 1
         self._is_changed = True
         if term > self._term:
             # Adopt the entry's term. Otherwise the entry could become durable without it.
@@ -166,17 +170,17 @@ class Journal(list[Entry]):
 
         The next sync writes the deletion atomically with any entries added meanwhile.
         """
-        self._check()
+        self._raise_if_failed()
         super().clear()
         self._is_changed = True
-        self._next = 0
-        self._reset = True
+        self._next_index = 0
+        self._was_cleared = True
         self.durable_index = 0
         self._commit_index = 1
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Delete the log entries from list position (not log index) `entryFrom` onwards."""
-        self._check()
+        self._raise_if_failed()
         if entryFrom < 0:
             raise ValueError(f"a journal position must not be negative, got {entryFrom}")
         count = len(self) - entryFrom
@@ -184,13 +188,13 @@ class Journal(list[Entry]):
             return
         del self[entryFrom:]
         self._is_changed = True
-        self._next -= count
-        self.durable_index = min(self.durable_index, self._next - 1)
-        self._commit_index = max(1, min(self._commit_index, self._next - 1))
+        self._next_index -= count
+        self.durable_index = min(self.durable_index, self._next_index - 1)
+        self._commit_index = max(1, min(self._commit_index, self._next_index - 1))
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Delete the first `entryTo` log entries; the next sync removes segments that become unused."""
-        self._check()
+        self._raise_if_failed()
         if entryTo < 0:
             raise ValueError(f"a journal position must not be negative, got {entryTo}")
         del self[:entryTo]
@@ -205,11 +209,11 @@ class Journal(list[Entry]):
 
         With a commit index beyond its log, a leader would commit new entries without a quorum.
         """
-        return max(1, min(self._commit_index, self._next - 1))
+        return max(1, min(self._commit_index, self._next_index - 1))
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Set the current term and vote; sync before sending any message that depends on them."""
-        self._check()
+        self._raise_if_failed()
         self._term, self._vote = term, votedForNodeId
         self._is_changed = True
 
@@ -223,10 +227,14 @@ class Journal(list[Entry]):
 
     def onOneSecondTimer(self) -> None:
         """Persist the commit index and mark the last write as complete once the journal is idle for a second."""
-        self._check()
-        if self._group == self._group_at_timer and not self._is_dirty() and not self._is_sealed():
+        self._raise_if_failed()
+        if (
+            self._next_group == self._group_at_timer
+            and not self._is_dirty()
+            and not self._is_sealed()
+        ):
             self._write()
-        self._group_at_timer = self._group
+        self._group_at_timer = self._next_group
 
     def _destroy(self) -> None:
         """Sync and close the journal, after which every change raises `JournalError`."""
@@ -259,22 +267,22 @@ class Journal(list[Entry]):
         if not self._is_changed:
             return
         if self._failure is not None:
-            self._check()
-        if self.durable_index < self._next - 1 or self._is_dirty():
+            self._raise_if_failed()
+        if self.durable_index < self._next_index - 1 or self._is_dirty():
             self._write()
         self._is_changed = False
 
     def _write(self) -> None:
-        begun = self._clock()
+        started_at = self._clock()
         try:
             # Write the vote first, so that no entry on disk has a higher term than the vote file.
             if (self._term, self._vote) != self._vote_on_disk:
                 self._write_vote()
-            has_news = self.durable_index < self._next - 1 or self._is_log_dirty()
-            if has_news or not self._is_sealed():
+            has_changes = self.durable_index < self._next_index - 1 or self._is_log_dirty()
+            if has_changes or not self._is_sealed():
                 self._write_group()
-            if len(self._starts) > 1:
-                self._drop_segments()
+            if len(self._segment_starts) > 1:
+                self._remove_unused_segments()
         except BaseException as error:
             self._failure = f"{self._files.path}: a write of the journal failed ({error})"
             self._is_changed = True
@@ -282,13 +290,13 @@ class Journal(list[Entry]):
                 raise
             raise JournalError(
                 f"{self._failure}; the node is stopping, and unacknowledged writes may be lost. Free disk space or "
-"repair the disk, then start the node again"
+                "repair the disk, then start the node again"
             ) from error
         self.sync_count += 1
         if self.sync_observer is not None:
-            self.sync_observer(self._clock() - begun)
+            self.sync_observer(self._clock() - started_at)
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise JournalError(f"the journal no longer accepts writes: {self._failure}")
 
@@ -297,71 +305,76 @@ class Journal(list[Entry]):
 
     def _is_log_dirty(self) -> bool:
         return (
-            self.durable_index < self._next - 1
-            or self._next != self._disk_next
-            or self._first() != self._disk_first
-            or self._reset
+            self.durable_index < self._next_index - 1
+            or self._next_index != self._disk_next_index
+            or self._first_index() != self._disk_first_index
+            or self._was_cleared
         )
 
     def _is_sealed(self) -> bool:
         """Return whether the journal ends in a seal: an empty group that stores the current commit index."""
         return self._sealed and self.getRaftCommitIndex() == self._disk_commit_index
 
-    def _first(self) -> int:
+    def _first_index(self) -> int:
         """Return the first log index, or the next index if the log is empty (0 allows any)."""
-        return self[0][1] if self else self._next
+        return self[0][1] if self else self._next_index
 
     def _write_vote(self) -> None:
-        self._votes.write(self._term, self._vote, segment=self._number, group=self._group - 1)
+        self._votes.write(
+            self._term, self._vote, segment=self._segment_number, group=self._next_group - 1
+        )
         self._vote_on_disk = self._term, self._vote
 
     def _write_group(self) -> None:
         """Append all unsynced log changes as one group, with one write and one fdatasync."""
-        first = self[0][1] if self else self._next  # `_first_index`, inlined
+        first = self[0][1] if self else self._next_index  # `_first_index`, inlined
         # Entries deleted before reaching the disk leave a gap, and a cleared log has no end to continue from.
-        reset = self._reset or self._disk_next == 0 or first > self.durable_index + 1
+        reset = self._was_cleared or self._disk_next_index == 0 or first > self.durable_index + 1
         keep_to = max(first - 1, 0) if reset else self.durable_index
         entries = self[keep_to + 1 - first :] if first else []
-        header = GroupHeader(self._group, first, keep_to, self.getRaftCommitIndex(), reset)
-        data, chain = segments.encode_group(header, entries, self._chain, self._directory_id)
+        header = GroupHeader(self._next_group, first, keep_to, self.getRaftCommitIndex(), reset)
+        data, chain = segments.encode_group(header, entries, self._chain_crc, self._directory_id)
         if segments.GROUPS_OFFSET < self._offset > self._segment_bytes - len(data):
             self._begin_segment()
         end = self._offset + len(data)
-        if end > self._reserved:
+        if end > self._reserved_bytes:
             steps = -(-end // self._reserve_bytes)
-            self._reserved = steps * self._reserve_bytes
-            self._segment.reserve(self._reserved)
+            self._reserved_bytes = steps * self._reserve_bytes
+            self._segment.reserve(self._reserved_bytes)
             self._segment.sync()  # persist the size first, so that any other size reveals truncation
-        if end > self._written:
-            self._written = min(end + WRITTEN_AHEAD_BYTES, self._reserved)
-            data = data.ljust(self._written - self._offset, b"\0")
+        if end > self._written_bytes:
+            self._written_bytes = min(end + ZERO_FILL_AHEAD_BYTES, self._reserved_bytes)
+            data = data.ljust(self._written_bytes - self._offset, b"\0")
         segment = self._file
         assert segment is not None  # noqa: S101 - `_segment`, inlined to save a call per entry
         segment.write(self._offset, data)
         segment.sync()
-        is_seal = not entries and (self._disk_first, self._disk_next) == (first, self._next)
-        self._disk_first, self._disk_next = first, self._next
+        is_seal = not entries and (self._disk_first_index, self._disk_next_index) == (
+            first,
+            self._next_index,
+        )
+        self._disk_first_index, self._disk_next_index = first, self._next_index
         self._disk_commit_index = header.commit_index
-        if self._starts[-1][1] > keep_to + 1:
-            self._cut_to(keep_to)
+        if self._segment_starts[-1][1] > keep_to + 1:
+            self._lower_segment_starts(keep_to)
         self._sealed = is_seal and not reset
-        self._offset, self._chain, self._group = end, chain, self._group + 1
-        self._reset = False
-        self.durable_index = max(self._next - 1, 0)
+        self._offset, self._chain_crc, self._next_group = end, chain, self._next_group + 1
+        self._was_cleared = False
+        self.durable_index = max(self._next_index - 1, 0)
 
-    def _took(self, header: GroupHeader, following: int) -> None:
+    def _record_replayed_group(self, header: GroupHeader, following: int) -> None:
         """Update the record of what is on disk after replaying a group whose entries end before `following`."""
-        self._disk_first, self._disk_next = header.first_index, following
+        self._disk_first_index, self._disk_next_index = header.first_index, following
         self._disk_commit_index = header.commit_index
-        self._cut_to(header.keep_to)
+        self._lower_segment_starts(header.keep_to)
 
-    def _cut_to(self, keep_to: int) -> None:
+    def _lower_segment_starts(self, keep_to: int) -> None:
         """Lower the segments' recorded start indexes after the entries above `keep_to` were deleted."""
-        for position in range(len(self._starts) - 1, -1, -1):
-            number, start = self._starts[position]
+        for position in range(len(self._segment_starts) - 1, -1, -1):
+            number, start = self._segment_starts[position]
             if start <= keep_to + 1:
                 break
-            self._starts[position] = (number, keep_to + 1)
+            self._segment_starts[position] = (number, keep_to + 1)
 
     def _begin_segment(self) -> None:
         """Create the next segment file and direct writes to it.
@@ -369,25 +382,29 @@ class Journal(list[Entry]):
         The file gets its final name only once its header is durable. The vote file records it before use, so that a
         lost segment is detected.
         """
-        header = SegmentHeader(self._number + 1, self._group, self._disk_next, self._chain)
+        header = SegmentHeader(
+            self._segment_number + 1, self._next_group, self._disk_next_index, self._chain_crc
+        )
         name = _segment_name(header.number)
         replace_file(self._files, name, segments.encode_segment_header(header, self._directory_id))
         if self._file is not None:
             self._file.close()
-            self._closed_bytes[self._number] = self._reserved
+            self._closed_bytes[self._segment_number] = self._reserved_bytes
         self._file = self._files.open(name)
-        self._number, self._offset = header.number, segments.GROUPS_OFFSET
-        self._reserved = self._written = segments.GROUPS_OFFSET
-        self._starts.append((header.number, max(header.first_index, 1)))
+        self._segment_number, self._offset = header.number, segments.GROUPS_OFFSET
+        self._reserved_bytes = self._written_bytes = segments.GROUPS_OFFSET
+        self._segment_starts.append((header.number, max(header.first_index, 1)))
         self._write_vote()
 
-    def _drop_segments(self) -> None:
+    def _remove_unused_segments(self) -> None:
         """Remove the segments that hold only deleted entries, oldest first so that a crash leaves no gap."""
-        while len(self._starts) > 1 and self._starts[1][1] <= max(self._disk_first, 1):
-            self._files.remove(_segment_name(self._starts[0][0]))
+        while len(self._segment_starts) > 1 and self._segment_starts[1][1] <= max(
+            self._disk_first_index, 1
+        ):
+            self._files.remove(_segment_name(self._segment_starts[0][0]))
             self._files.sync()
-            self._closed_bytes.pop(self._starts[0][0], None)
-            del self._starts[0]
+            self._closed_bytes.pop(self._segment_starts[0][0], None)
+            del self._segment_starts[0]
 
     # -- opening -------------------------------------------------------------------------------
 
@@ -403,90 +420,104 @@ class Journal(list[Entry]):
 
     def _open(self) -> None:
         names = self._files.names()
-        numbers = [number for name in names if (number := _segment_number(name))]
-        if VOTE_NAME not in names:
+        numbers = [number for name in names if (number := parse_segment_number(name))]
+        if VOTE_FILE not in names:
             if numbers:
-                self._refuse(VOTE_NAME, 0, "the file that stores the Raft term and vote is missing")
+                self._raise_corruption(
+                    VOTE_FILE, 0, "the file that stores the Raft term and vote is missing"
+                )
             VoteFile.create(self._files, self._directory_id)
         self._vote_file = VoteFile.open(self._files, self._directory_id)
         self._term, self._vote = self._vote_on_disk = self._vote_file.term, self._vote_file.vote
         first, last = (numbers[0], numbers[-1]) if numbers else (1, 0)
         expected = list(range(first, max(last, self._votes.segment) + 1))
         if missing := sorted(set(expected) - set(numbers)):
-            self._refuse(_segment_name(missing[0]), 0, "this segment of the journal is missing")
+            self._raise_corruption(
+                _segment_name(missing[0]), 0, "this segment of the journal is missing"
+            )
         if numbers:
             self._replay(numbers)
         else:
             self._begin_segment()
         # Validation is complete, so files may be changed from here on.
         for name in names:
-            if name.endswith(TEMPORARY_SUFFIX) and name.startswith((_PREFIX, VOTE_NAME)):
+            if name.endswith(TEMPORARY_SUFFIX) and name.startswith((_SEGMENT_PREFIX, VOTE_FILE)):
                 self._files.remove(name)
         # Rewrite the last group, which may exist only in the page cache. After a kill it is still dirty; after a failed
         # sync it is marked clean, so another sync would skip it and a power failure would lose it. Earlier groups are
         # durable, because each was synced before the next began. The trailing zeros are rewritten for the same reason,
         # which also erases a torn tail before its space is reused.
         position, group = self._last_group
-        self._segment.write(position, group.ljust(self._reserved - position, b"\0"))
-        self._written = self._reserved
+        self._segment.write(position, group.ljust(self._reserved_bytes - position, b"\0"))
+        self._written_bytes = self._reserved_bytes
         self._segment.sync()
         self._files.sync()
 
     def _replay(self, numbers: list[int]) -> None:
-        replay = _Replay()
+        replay = LogReplay()
         for number in numbers:
             self._replay_segment(number, replay, is_last=number == numbers[-1])
         last = replay.last
         if last is None:
             if numbers[0] != 1:
-                self._refuse(_segment_name(numbers[0]), 0, "earlier journal segments are missing")
+                self._raise_corruption(
+                    _segment_name(numbers[0]), 0, "earlier journal segments are missing"
+                )
             return
         name = _segment_name(numbers[0])
         if replay.first > last.first_index > 0:
-            what = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
-            self._refuse(name, 0, what)
-        if self._group <= self._votes.group:
-            what = f"the journal ends here, but record group {self._votes.group} was once on disk: data has been lost"
-            self._refuse(_segment_name(numbers[-1]), self._offset, what)
-        self._next = self._disk_next
+            problem = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
+            self._raise_corruption(name, 0, problem)
+        if self._next_group <= self._votes.group:
+            problem = f"the journal ends here, but record group {self._votes.group} was once on disk: data has been lost"
+            self._raise_corruption(_segment_name(numbers[-1]), self._offset, problem)
+        self._next_index = self._disk_next_index
         if last.first_index:
             del replay.entries[: last.first_index - replay.first]
         self[:] = replay.entries
-        self.durable_index = max(self._next - 1, 0)
+        self.durable_index = max(self._next_index - 1, 0)
         self._commit_index = last.commit_index
         self._disk_commit_index = self.getRaftCommitIndex()
         self._sealed = False  # sealed again after the first idle second
         if self and self[-1][2] > self._term:
-            what = f"the vote file is out of date: it has term {self._term}, but the log ends in term {self[-1][2]}"
-            self._refuse(VOTE_NAME, 0, what)
+            problem = f"the vote file is out of date: it has term {self._term}, but the log ends in term {self[-1][2]}"
+            self._raise_corruption(VOTE_FILE, 0, problem)
 
-    def _replay_segment(self, number: int, replay: _Replay, *, is_last: bool) -> None:
+    def _replay_segment(self, number: int, replay: LogReplay, *, is_last: bool) -> None:
         name = _segment_name(number)
         data = read_file(self._files, name)
         try:
             header = segments.decode_segment_header(data, self._directory_id)
         except segments.SegmentError as unreadable:
-            self._refuse(name, 0, str(unreadable))
+            self._raise_corruption(name, 0, str(unreadable))
         if replay.is_empty:
             replay.begin(header.first_index)
-            self._group, self._chain = header.first_group, header.chain
-        if (header.number, header.first_group, header.chain) != (number, self._group, self._chain):
-            self._refuse(name, 0, "this journal segment does not continue the segment before it")
-        self._starts.append((number, max(replay.next, 1)))
+            self._next_group, self._chain_crc = header.first_group, header.chain
+        if (header.number, header.first_group, header.chain) != (
+            number,
+            self._next_group,
+            self._chain_crc,
+        ):
+            self._raise_corruption(
+                name, 0, "this journal segment does not continue the segment before it"
+            )
+        self._segment_starts.append((number, max(replay.next, 1)))
         contents = segments.decode_segment(data, header, self._directory_id)
         for group, entries in contents.groups:
-            if not replay.take(group, entries):
-                what = f"the log has a gap: record group {group.sequence} continues at entry {group.keep_to + 1}"
-                self._refuse(name, segments.GROUPS_OFFSET, what)
-            self._took(group, replay.next)
-        self._number, self._group, self._chain = number, contents.next_group, contents.chain
-        self._offset, self._reserved = contents.end, len(data)
+            if not replay.apply_group(group, entries):
+                problem = f"the log has a gap: record group {group.sequence} continues at entry {group.keep_to + 1}"
+                self._raise_corruption(name, segments.GROUPS_OFFSET, problem)
+            self._record_replayed_group(group, replay.next)
+        self._segment_number, self._next_group, self._chain_crc = (
+            number,
+            contents.next_group,
+            contents.chain,
+        )
+        self._offset, self._reserved_bytes = contents.end, len(data)
         if contents.damage is not None:
-            self._judge_damage(name, data, contents.damage, is_last=is_last)
+            self._raise_unless_torn_tail(name, data, contents.damage, is_last=is_last)
         if len(data) != segments.GROUPS_OFFSET and len(data) % self._reserve_bytes:
-            self._refuse(
-                name, len(data), "the journal segment has been truncated"
-            )
+            self._raise_corruption(name, len(data), "the journal segment has been truncated")
         if not is_last:
             self._closed_bytes[number] = len(data)
         if is_last:
@@ -494,28 +525,30 @@ class Journal(list[Entry]):
             self._file = self._files.open(name)
             self._is_torn = contents.damage is not None
 
-    def _judge_damage(
-        self, name: str, data: bytes, damage: segments.Damage, *, is_last: bool
+    def _raise_unless_torn_tail(
+        self, name: str, data: bytes, damage: segments.SegmentDamage, *, is_last: bool
     ) -> None:
         """Raise `JournalError` unless the damage is an interrupted last write, which was never acknowledged."""
         if not damage.may_be_torn:
-            self._refuse(name, damage.offset, damage.what)
+            self._raise_corruption(name, damage.offset, damage.problem)
         if not is_last:
-            self._refuse(name, damage.offset, f"{damage.what}, and a later segment follows, so synced data is corrupt")
-        after = segments.later_group(data, self._offset, self._group, self._directory_id)
+            self._raise_corruption(
+                name,
+                damage.offset,
+                f"{damage.problem}, and a later segment follows, so synced data is corrupt",
+            )
+        after = segments.find_later_group(data, self._offset, self._next_group, self._directory_id)
         if after is not None:
-            what = (
-                f"{damage.what}, but valid entries follow at offset {after}, so synced data is corrupt"
-            )
-            self._refuse(name, damage.offset, what)
-        if not segments.is_missing_something(data, self._offset, self._directory_id):
-            what = (
-                f"{damage.what}, but the write was complete, so the data has changed since it was written"
-            )
-            self._refuse(name, damage.offset, what)
+            problem = f"{damage.problem}, but valid entries follow at offset {after}, so synced data is corrupt"
+            self._raise_corruption(name, damage.offset, problem)
+        if not segments.is_partly_written(data, self._offset, self._directory_id):
+            problem = f"{damage.problem}, but the write was complete, so the data has changed since it was written"
+            self._raise_corruption(name, damage.offset, problem)
 
-    def _refuse(self, name: str, offset: int, what: str) -> NoReturn:
-        raise JournalError(f"{self._files.path / name}, offset {offset}: {what}. {_ADVICE}")
+    def _raise_corruption(self, name: str, offset: int, problem: str) -> NoReturn:
+        raise JournalError(
+            f"{self._files.path / name}, offset {offset}: {problem}. {_RECOVERY_ADVICE}"
+        )
 
     def _close_files(self) -> None:
         for file in (self._file, self._vote_file):
@@ -524,7 +557,7 @@ class Journal(list[Entry]):
         self._file = self._vote_file = None
 
 
-class _Replay:
+class LogReplay:
     """The log being rebuilt in memory while the segment files are read."""
 
     def __init__(self) -> None:
@@ -539,7 +572,7 @@ class _Replay:
         self.first = self.next = first_index
         self.is_empty = False
 
-    def take(self, group: GroupHeader, entries: list[Entry]) -> bool:
+    def apply_group(self, group: GroupHeader, entries: list[Entry]) -> bool:
         """Apply one group of records to the rebuilt log, returning False if it would leave a gap."""
         if group.reset:
             self.entries = []
@@ -559,11 +592,11 @@ class _Replay:
 
 
 def _segment_name(number: int) -> str:
-    return f"{_PREFIX}{number:08d}{_SUFFIX}"
+    return f"{_SEGMENT_PREFIX}{number:08d}{_SEGMENT_SUFFIX}"
 
 
-def _segment_number(name: str) -> int:
+def parse_segment_number(name: str) -> int:
     """Return the segment number in a file name, or 0 if the file is not a segment."""
-    digits = name.removeprefix(_PREFIX).removesuffix(_SUFFIX)
+    digits = name.removeprefix(_SEGMENT_PREFIX).removesuffix(_SEGMENT_SUFFIX)
     is_number = digits.isascii() and digits.isdigit()
     return int(digits) if is_number and name == _segment_name(int(digits)) else 0

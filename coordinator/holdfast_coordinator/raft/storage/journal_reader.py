@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import read_file
-from holdfast_coordinator.raft.storage.journal import _Replay, _segment_number
+from holdfast_coordinator.raft.storage.journal import LogReplay, parse_segment_number
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.disk import Directory
     from holdfast_coordinator.raft.storage.segments import Entry
 
 
-class Missing(Exception):
+class EntriesUnavailable(Exception):
     """The requested log entries cannot be read from the journal files."""
 
 
@@ -38,34 +38,40 @@ def read_committed(
         EntriesUnavailable: An entry is missing, or the last entry's term is not `through_term`.
         OSError: A segment cannot be read.
     """
-    replay = _Replay()
-    for name in _needed(files, directory_id, after):
+    replay = LogReplay()
+    for name in _find_needed_segments(files, directory_id, after):
         data = read_file(files, name)
         try:
             header = segments.decode_segment_header(data, directory_id)
         except segments.SegmentError as unreadable:
-            raise Missing(f"{files.path / name}: {unreadable}") from unreadable
+            raise EntriesUnavailable(f"{files.path / name}: {unreadable}") from unreadable
         if replay.is_empty:
             replay.begin(header.first_index)
         for group, entries in segments.decode_segment(data, header, directory_id).groups:
-            if not replay.take(group, entries):
-                raise Missing(f"{files.path / name}: record group {group.sequence} follows a gap in the log")
+            if not replay.apply_group(group, entries):
+                raise EntriesUnavailable(
+                    f"{files.path / name}: record group {group.sequence} follows a gap in the log"
+                )
     first = replay.next - len(replay.entries)
     wanted = replay.entries[max(0, after + 1 - first) : through + 1 - first]
     if [index for _, index, _ in wanted] != list(range(after + 1, through + 1)):
-        raise Missing(f"{files.path}: some of the log entries {after + 1} to {through} are missing")
+        raise EntriesUnavailable(
+            f"{files.path}: some of the log entries {after + 1} to {through} are missing"
+        )
     if wanted and wanted[-1][2] != through_term:
-        raise Missing(f"{files.path}: log entry {through} does not have the expected term {through_term}")
+        raise EntriesUnavailable(
+            f"{files.path}: log entry {through} does not have the expected term {through_term}"
+        )
     return wanted
 
 
-def _needed(files: Directory, directory_id: bytes, after: int) -> list[str]:
+def _find_needed_segments(files: Directory, directory_id: bytes, after: int) -> list[str]:
     """Return the names of the segment files needed to read the entries after index `after`.
 
     The first is the newest segment that began at or before `after + 1`. A truncation in it may reach further back, but
     only to entries that were not requested.
     """
-    names = [name for name in files.names() if _segment_number(name)]
+    names = [name for name in files.names() if parse_segment_number(name)]
     needed: list[str] = []
     for name in reversed(names):
         needed.insert(0, name)

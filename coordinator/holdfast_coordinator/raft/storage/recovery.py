@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast_coordinator.raft.recovery")
 
-_ADVICE = (
+_RECOVERY_ADVICE = (
     "Nothing was changed. Restore the data directory from a copy made after this node last ran, or replace "
-"the node, starting it with an empty data directory"
+    "the node, starting it with an empty data directory"
 )
 
 
@@ -64,21 +64,23 @@ def recover(journal: Any, store: SnapshotStore) -> Restored | None:
         except SnapshotFileError as unreadable:
             damaged.append(f"{store.path(index)}: {unreadable}")
             continue
-        _reconcile(journal, store, header, damaged)
-        _tell(damaged)
+        _reconcile_journal(journal, store, header, damaged)
+        _log_damaged_snapshots(damaged)
         store.newest = header.info
-        store.drop_older()
-        store.drop_temporaries()
+        store.remove_older_snapshots()
+        store.remove_temporary_files()
         return Restored(header.info, payload)
     if damaged and not (len(journal) and journal[0][1] == 1):
-        raise SnapshotError(f"{damaged[0]}; the journal no longer has the entries needed to rebuild this snapshot. {_ADVICE}")
+        raise SnapshotError(
+            f"{damaged[0]}; the journal no longer has the entries needed to rebuild this snapshot. {_RECOVERY_ADVICE}"
+        )
     if len(journal) and journal[0][1] > 1:
         raise SnapshotError(
             f"the journal in {store.path(1).parent} begins at entry {journal[0][1]}, and the snapshot of the earlier"
-f" entries is missing. {_ADVICE}"
+            f" entries is missing. {_RECOVERY_ADVICE}"
         )
-    _tell(damaged)
-    store.drop_temporaries()
+    _log_damaged_snapshots(damaged)
+    store.remove_temporary_files()
     return None
 
 
@@ -93,31 +95,33 @@ def reset(journal: Any, info: SnapshotInfo) -> None:
     journal.sync()
 
 
-def _reconcile(journal: Any, store: SnapshotStore, header: Header, damaged: list[str]) -> None:
+def _reconcile_journal(
+    journal: Any, store: SnapshotStore, header: Header, damaged: list[str]
+) -> None:
     info = header.info
     where = store.path(info.index)
     because = f" ({damaged[0]})" if damaged else ""
     if not len(journal):
         raise SnapshotError(
-            f"snapshot {where} exists, but the journal is missing, and with it this node's vote. {_ADVICE}"
+            f"snapshot {where} exists, but the journal is missing, and with it this node's vote. {_RECOVERY_ADVICE}"
         )
     first, last = journal[0][1], message_filter.last_index(journal)
     if first > info.index:
         raise SnapshotError(
             f"the journal begins at entry {first}, but the newest usable snapshot, {where}, ends at "
-            f"entry {info.index}{because}. {_ADVICE}"
+            f"entry {info.index}{because}. {_RECOVERY_ADVICE}"
         )
     if info.index <= last and message_filter.term_at(journal, info.index) == info.term:
         return
     if not header.installed or damaged:
         found = f"ends at entry {last}" if info.index > last else "contradicts its last entry"
         raise SnapshotError(
-            f"snapshot {where} was taken from this journal, which now {found}{because}. {_ADVICE}"
+            f"snapshot {where} was taken from this journal, which now {found}{because}. {_RECOVERY_ADVICE}"
         )
     log.info("finishing the interrupted installation of %s", where)
     reset(journal, info)
 
 
-def _tell(damaged: list[str]) -> None:
-    for what in damaged:
-        log.error("skipping a damaged snapshot and replaying the journal instead: %s", what)
+def _log_damaged_snapshots(damaged: list[str]) -> None:
+    for problem in damaged:
+        log.error("skipping a damaged snapshot and replaying the journal instead: %s", problem)

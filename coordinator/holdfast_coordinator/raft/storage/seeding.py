@@ -20,10 +20,10 @@ from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotS
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.datadir import (
     ID_BYTES,
-    LOCK_NAME,
+    LOCK_FILE,
     DataDirectory,
-    lock,
-    write_boots,
+    lock_directory,
+    write_boot_counter,
     write_identity,
 )
 from holdfast_coordinator.raft.storage.disk import Directory, Disk, OsDisk
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-NOT_OURS = frozenset({LOCK_NAME, "lost+found"})
+IGNORED_FILE_NAMES = frozenset({LOCK_FILE, "lost+found"})
 """File names that are ignored when checking that a data directory is empty."""
 
-INDEX_MIN = 2
+START_INDEX_MIN = 2
 """The lowest log index at which a restored cluster may start.
 
 Every new journal has a committed entry 1. A different entry 1 would conflict with it, and no empty node could join.
@@ -47,7 +47,7 @@ Every new journal has a committed entry 1. A different entry 1 would conflict wi
 class Seed:
     """The initial state of a restored cluster, as of log entry `index` in `term`.
 
-    An index below `INDEX_MIN` is raised to that value.
+    An index below `START_INDEX_MIN` is raised to that value.
     """
 
     cluster: str
@@ -71,36 +71,38 @@ def seed_all(
     Raises:
         EngineFailure: A directory is in use, not empty or not writable.
     """
-    seed = replace(seed, index=max(seed.index, INDEX_MIN))
+    seed = replace(seed, index=max(seed.index, START_INDEX_MIN))
     info = describe(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
         opened: dict[str, Directory] = {}
         for node, path in directories.items():
-            opened[node] = _empty_directory(disk or OsDisk(), path)
+            opened[node] = _open_empty_directory(disk or OsDisk(), path)
             stack.callback(opened[node].close)
         for node, files in opened.items():
             try:
-                _fill(seed, info, files, node, members, new_id(ID_BYTES))
+                _write_initial_state(seed, info, files, node, members, new_id(ID_BYTES))
             except OSError as error:
                 raise EngineFailure(
                     f"data directory {files.path} cannot be written ({error}), so no node can start from it. Empty it and "
-"restore again"
+                    "restore again"
                 ) from error
     return info
 
 
-def _empty_directory(disk: Disk, path: Path) -> Directory:
+def _open_empty_directory(disk: Disk, path: Path) -> Directory:
     try:
         files = disk.directory(path)
     except OSError as error:
-        raise EngineFailure(f"data directory {path} cannot be used: {error}; check the path and its permissions") from error
+        raise EngineFailure(
+            f"data directory {path} cannot be used: {error}; check the path and its permissions"
+        ) from error
     try:
-        lock(files)
-        others = sorted(set(files.names()) - NOT_OURS)
+        lock_directory(files)
+        others = sorted(set(files.names()) - IGNORED_FILE_NAMES)
         if others:
             raise EngineFailure(
                 f"data directory {path} is not empty ({others[0]}); a restore needs an empty directory. Move the old one"
-" away, and keep it until the restored cluster is serving"
+                " away, and keep it until the restored cluster is serving"
             )
     except BaseException:
         files.close()
@@ -108,7 +110,7 @@ def _empty_directory(disk: Disk, path: Path) -> Directory:
     return files
 
 
-def _fill(
+def _write_initial_state(
     seed: Seed,
     info: SnapshotInfo,
     files: Directory,
@@ -121,7 +123,7 @@ def _fill(
     writer = store.receive(info)
     writer.write_all(seed.payload)
     writer.finish()
-    store.adopt(writer.name, info)
+    store.commit_temporary(writer.name, info)
     store.load(info.index)  # read back to verify
     journal = Journal(directory)
     recovery.reset(journal, info)
@@ -129,5 +131,5 @@ def _fill(
     PeerBook.found_from(
         files, node=node, directory=directory_id, members=members, start=info.digest
     )
-    write_boots(files, 0)
+    write_boot_counter(files, 0)
     write_identity(files, cluster=seed.cluster, node=node, identity=directory_id)

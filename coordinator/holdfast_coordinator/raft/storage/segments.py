@@ -45,12 +45,12 @@ SEGMENT_MAGIC = b"HFJOURNL"
 GROUP_MAGIC = b"\xf5HFGROUP"  # not UTF-8: no key and no JSON contains it by accident
 GROUPS_OFFSET = 64  # a segment's first group begins here
 
-_SEGMENT = struct.Struct("<8sI16sQQQI")
-_GROUP = struct.Struct("<8sIIQQQQQI")
-_RECORD = struct.Struct("<IQQ")  # the record's crc covers these fields and the payload
+_SEGMENT_HEADER = struct.Struct("<8sI16sQQQI")
+_GROUP_HEADER = struct.Struct("<8sIIQQQQQI")
+_RECORD_HEADER = struct.Struct("<IQQ")  # the record's crc covers these fields and the payload
 _CRC = struct.Struct("<I")
 _RECORD_WITH_CRC = struct.Struct("<IIQQ")
-GROUP_HEADER_BYTES = _GROUP.size + _CRC.size
+GROUP_HEADER_BYTES = _GROUP_HEADER.size + _CRC.size
 RECORD_HEADER_BYTES = _RECORD_WITH_CRC.size
 
 SECTOR_BYTES = 512
@@ -90,11 +90,11 @@ class GroupHeader(msgspec.Struct):
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class SegmentDamage:
     """The location and description of invalid data in a segment file."""
 
     offset: int
-    what: str
+    problem: str
     may_be_torn: bool
     """Whether an interrupted write could explain the damage; False for intact but misplaced data."""
 
@@ -112,7 +112,7 @@ class Segment:
     end: int
     next_group: int
     chain: int
-    damage: Damage | None
+    damage: SegmentDamage | None
     """The invalid data after the last valid group, or None if only zeros follow."""
 
 
@@ -122,7 +122,7 @@ class SegmentError(ValueError):
 
 def encode_segment_header(header: SegmentHeader, directory_id: bytes) -> bytes:
     """Encode a segment header, padded to `GROUPS_OFFSET` bytes."""
-    fields = _SEGMENT.pack(
+    fields = _SEGMENT_HEADER.pack(
         SEGMENT_MAGIC,
         FORMAT_VERSION,
         directory_id,
@@ -137,16 +137,20 @@ def encode_segment_header(header: SegmentHeader, directory_id: bytes) -> bytes:
 def decode_segment_header(data: bytes, directory_id: bytes) -> SegmentHeader:
     """Decode and validate a segment header, raising `SegmentError` if it is invalid."""
     if len(data) < GROUPS_OFFSET:
-        raise SegmentError(f"the segment is truncated: only {len(data)} bytes, but its header needs {GROUPS_OFFSET}")
-    magic, version, owner, number, first_group, first_index, chain = _SEGMENT.unpack_from(data)
+        raise SegmentError(
+            f"the segment is truncated: only {len(data)} bytes, but its header needs {GROUPS_OFFSET}"
+        )
+    magic, version, owner, number, first_group, first_index, chain = _SEGMENT_HEADER.unpack_from(
+        data
+    )
     if magic != SEGMENT_MAGIC:
         raise SegmentError("not a holdfast journal (wrong magic number)")
     if version != FORMAT_VERSION:
         raise SegmentError(
             f"unsupported format version {version} (expected {FORMAT_VERSION}); if a newer version of holdfast wrote"
-" this segment, start that version"
+            " this segment, start that version"
         )
-    if _CRC.unpack_from(data, _SEGMENT.size)[0] != crc32c(data[: _SEGMENT.size]):
+    if _CRC.unpack_from(data, _SEGMENT_HEADER.size)[0] != crc32c(data[: _SEGMENT_HEADER.size]):
         raise SegmentError("the segment header's checksum is wrong")
     if owner != directory_id:
         raise SegmentError(f"the segment was written in another data directory (id {owner.hex()})")
@@ -160,7 +164,7 @@ def encode_group(
     body_bytes = len(entries) * RECORD_HEADER_BYTES
     for command, _, _ in entries:
         body_bytes += len(command)
-    fields = _GROUP.pack(
+    fields = _GROUP_HEADER.pack(
         GROUP_MAGIC,
         _FLAG_RESET if header.reset else 0,
         len(entries),
@@ -174,7 +178,7 @@ def encode_group(
     crc = crc32c(fields, crc32c(directory_id))
     parts = [fields, _CRC.pack(crc)]
     for command, index, term in entries:
-        record = _RECORD.pack(len(command), index, term) + command
+        record = _RECORD_HEADER.pack(len(command), index, term) + command
         crc = crc32c(record, crc)
         parts.append(_CRC.pack(crc))
         parts.append(record)
@@ -189,7 +193,7 @@ def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> S
     damage = None
     while True:
         found = _decode_group(data, offset, sequence, chain, directory_id)
-        if isinstance(found, Damage):
+        if isinstance(found, SegmentDamage):
             damage = found
             break
         last = offset
@@ -201,9 +205,9 @@ def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> S
     return Segment(groups, last, offset, sequence, chain, damage)
 
 
-def is_missing_something(data: bytes, offset: int, directory_id: bytes) -> bool:
+def is_partly_written(data: bytes, offset: int, directory_id: bytes) -> bool:
     """Return whether the invalid group at `offset` has zeroed parts, as an interrupted write leaves."""
-    fields = _header_fields(data, offset, directory_id)
+    fields = _parse_group_header(data, offset, directory_id)
     body_bytes = 0 if fields is None else fields[7]
     written = len(data.rstrip(b"\0"))
     if data[offset] == 0 or written < offset + GROUP_HEADER_BYTES + body_bytes:
@@ -215,61 +219,79 @@ def is_missing_something(data: bytes, offset: int, directory_id: bytes) -> bool:
     )
 
 
-def later_group(data: bytes, offset: int, sequence: int, directory_id: bytes) -> int | None:
+def find_later_group(data: bytes, offset: int, sequence: int, directory_id: bytes) -> int | None:
     """Return the offset of the next valid group header numbered above `sequence`, or None."""
     while (offset := data.find(GROUP_MAGIC, offset)) >= 0:
-        fields = _header_fields(data, offset, directory_id)
+        fields = _parse_group_header(data, offset, directory_id)
         if fields is not None and fields[3] > sequence:
             return offset
         offset += 1
     return None
 
 
-def _header_fields(data: bytes, offset: int, directory_id: bytes) -> tuple[int, ...] | None:
+def _parse_group_header(data: bytes, offset: int, directory_id: bytes) -> tuple[int, ...] | None:
     """Return the fields of the group header at `offset`, checksum last, or None if it is invalid."""
-    end = offset + _GROUP.size
+    end = offset + _GROUP_HEADER.size
     if len(data) < end + _CRC.size or not data.startswith(GROUP_MAGIC, offset):
         return None
     (crc,) = _CRC.unpack_from(data, end)
     if crc != crc32c(data[offset:end], crc32c(directory_id)):
         return None
-    return (*_GROUP.unpack_from(data, offset), crc)
+    return (*_GROUP_HEADER.unpack_from(data, offset), crc)
 
 
 def _decode_group(
     data: bytes, offset: int, sequence: int, chain: int, directory_id: bytes
-) -> tuple[GroupHeader, list[Entry], int, int] | Damage:
+) -> tuple[GroupHeader, list[Entry], int, int] | SegmentDamage:
     """Decode the group at `offset` into header, entries, end offset and checksum, or return the damage."""
-    fields = _header_fields(data, offset, directory_id)
+    fields = _parse_group_header(data, offset, directory_id)
     if fields is None:
-        return Damage(offset, "the header of a record group is missing, or its checksum is wrong", may_be_torn=True)
+        return SegmentDamage(
+            offset,
+            "the header of a record group is missing, or its checksum is wrong",
+            may_be_torn=True,
+        )
     _, flags, count, number, first_index, keep_to, commit_index, body_bytes, before, crc = fields
     if number != sequence or before != chain or flags > _FLAG_RESET:
-        what = (f"record group {number} is out of sequence (expected group {sequence}) or from another copy of the "
-"journal")
-        return Damage(offset, what, may_be_torn=False)
+        problem = (
+            f"record group {number} is out of sequence (expected group {sequence}) or from another copy of the "
+            "journal"
+        )
+        return SegmentDamage(offset, problem, may_be_torn=False)
     header = GroupHeader(number, first_index, keep_to, commit_index, bool(flags & _FLAG_RESET))
     position = offset + GROUP_HEADER_BYTES
     end = position + body_bytes
     if end > len(data):
-        return Damage(offset, f"record group {number} extends past the end of the file", may_be_torn=True)
+        return SegmentDamage(
+            offset, f"record group {number} extends past the end of the file", may_be_torn=True
+        )
     view = memoryview(data)
     entries: list[Entry] = []
     for index in range(keep_to + 1, keep_to + 1 + count):
         payload = position + RECORD_HEADER_BYTES
         if payload > end:
-            return Damage(position, f"log entry {index} is truncated", may_be_torn=True)
+            return SegmentDamage(position, f"log entry {index} is truncated", may_be_torn=True)
         expected, length, at, term = _RECORD_WITH_CRC.unpack_from(data, position)
         after = payload + length
         if after > end:
-            return Damage(position, f"log entry {index} has an invalid length", may_be_torn=True)
+            return SegmentDamage(
+                position, f"log entry {index} has an invalid length", may_be_torn=True
+            )
         crc = crc32c(view[position + _CRC.size : after], crc)
         if crc != expected:
-            return Damage(position, f"the checksum of entry {index} is wrong", may_be_torn=True)
+            return SegmentDamage(
+                position, f"the checksum of entry {index} is wrong", may_be_torn=True
+            )
         if at != index:
-            return Damage(position, f"found log entry {at} where entry {index} was expected", may_be_torn=False)
+            return SegmentDamage(
+                position,
+                f"found log entry {at} where entry {index} was expected",
+                may_be_torn=False,
+            )
         entries.append((data[payload:after], index, term))
         position = after
     if position != end:
-        return Damage(position, f"record group {number} has extra bytes after its entries", may_be_torn=False)
+        return SegmentDamage(
+            position, f"record group {number} has extra bytes after its entries", may_be_torn=False
+        )
     return header, entries, end, crc

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage.datadir import (
-    BOOT_NAME,
-    IDENTITY_NAME,
+    BOOT_COUNTER_FILE,
+    IDENTITY_FILE,
     DataDirectory,
-    parse_boots,
+    parse_boot_counter,
 )
-from holdfast_coordinator.raft.storage.journal import Journal, _segment_number
-from holdfast_coordinator.raft.storage.vote import VOTE_NAME
+from holdfast_coordinator.raft.storage.journal import Journal, parse_segment_number
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class JournalContents:
     """The contents and metadata of a verified journal.
 
     `torn_bytes` is the size of an interrupted last write, which was never acknowledged and is discarded at startup.
@@ -49,36 +49,36 @@ class Found:
     entries: tuple[Entry, ...]
 
 
-def inspect(path: Path) -> Found:
+def inspect(path: Path) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
     try:
-        identity = json.loads((path / IDENTITY_NAME).read_bytes())
+        identity = json.loads((path / IDENTITY_FILE).read_bytes())
         cluster, node, directory_id = (str(identity[key]) for key in ("cluster", "node", "id"))
-        boots = parse_boots((path / BOOT_NAME).read_bytes())
+        boots = parse_boot_counter((path / BOOT_COUNTER_FILE).read_bytes())
         if boots is None:
             raise ValueError("the boot counter file is damaged")
-        files = _Copy(path)
+        files = _CopiedDirectory(path)
     except FileNotFoundError as error:
         raise JournalError(
             f"{path} is not the data directory of a node: {error.filename} is missing"
         ) from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise JournalError(f"{path} cannot be read: {error}") from error
-    numbers = [name for name in files.names() if _segment_number(name)]
-    if not numbers:
+    segment_names = [name for name in files.names() if parse_segment_number(name)]
+    if not segment_names:
         raise JournalError(f"data directory {path} holds no journal; check the path")
-    newest = files.files[numbers[-1]]
+    newest = files.files[segment_names[-1]]
     written = len(newest.read(0, newest.size()).rstrip(b"\0"))
     journal = Journal(DataDirectory(files, cluster, node, directory_id, boots))
     entries = tuple(journal[:])
-    return Found(
+    return JournalContents(
         cluster=cluster,
         node=node,
         directory_id=directory_id,
         boots=boots,
         term=journal.getCurrentTerm(),
         vote=journal.getVotedForNodeId(),
-        segments=len(numbers),
+        segments=len(segment_names),
         first_index=entries[0][1] if entries else 0,
         last_index=entries[-1][1] if entries else 0,
         commit_index=journal.getRaftCommitIndex(),
@@ -87,16 +87,16 @@ def inspect(path: Path) -> Found:
     )
 
 
-class _Copy:
+class _CopiedDirectory:
     """An in-memory copy of the journal's files that implements `disk.Directory`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.files: dict[str, _CopiedFile] = {}
         # Copy the vote file first: it names the newest segment, which is then certain to be copied too.
-        names = sorted((each.name for each in path.iterdir()), key=lambda name: name != VOTE_NAME)
+        names = sorted((each.name for each in path.iterdir()), key=lambda name: name != VOTE_FILE)
         for name in names:
-            if name == VOTE_NAME or _segment_number(name):
+            if name == VOTE_FILE or parse_segment_number(name):
                 self.files[name] = _CopiedFile(name, (path / name).read_bytes())
 
     def names(self) -> list[str]:

@@ -24,7 +24,7 @@ from holdfast_coordinator.raft.storage.disk import Directory, File, replace_file
 if TYPE_CHECKING:
     from typing import Self
 
-VOTE_NAME = "vote"
+VOTE_FILE = "vote"
 FORMAT_VERSION = 1
 MAGIC = b"HFVOTE\0\0"
 SLOT_BYTES = 512  # one sector, although atomic sector writes are not relied on
@@ -33,15 +33,15 @@ VOTE_BYTES_MAX = 256  # a node's name is far shorter
 
 _SLOT = struct.Struct("<8sIQQQQi")
 _CRC = struct.Struct("<I")
-_NOBODY = -1
-_ADVICE = (
+_NO_VOTE = -1
+_RECOVERY_ADVICE = (
     "Without a valid vote file this node could vote twice in one term, so it does not start. Restore the "
-"file from a copy of this node's disk made after it last ran, or replace the node, starting it with an "
-"empty data directory"
+    "file from a copy of this node's disk made after it last ran, or replace the node, starting it with an "
+    "empty data directory"
 )
 
 
-class _State(NamedTuple):
+class _VoteRecord(NamedTuple):
     generation: int
     term: int
     vote: str | None
@@ -55,13 +55,13 @@ class VoteFile:
     def __init__(self, file: File, directory_id: bytes) -> None:
         self._file = file
         self._directory_id = directory_id
-        self._state = _State(0, 0, None, 0, 0)
+        self._state = _VoteRecord(0, 0, None, 0, 0)
 
     @classmethod
     def create(cls, files: Directory, directory_id: bytes) -> None:
         """Create the vote file of a new node, with term 0 and no vote."""
-        slot = _encode(_State(1, 0, None, 0, 0), directory_id)
-        replace_file(files, VOTE_NAME, slot.ljust(SLOT_OFFSETS[1], b"\0") + slot)
+        slot = _encode_slot(_VoteRecord(1, 0, None, 0, 0), directory_id)
+        replace_file(files, VOTE_FILE, slot.ljust(SLOT_OFFSETS[1], b"\0") + slot)
 
     @classmethod
     def open(cls, files: Directory, directory_id: bytes) -> Self:
@@ -71,10 +71,10 @@ class VoteFile:
             JournalError: Both slots are unreadable, or they contradict each other.
             OSError: The file cannot be read or written.
         """
-        file = files.open(VOTE_NAME)
+        file = files.open(VOTE_FILE)
         opened = cls(file, directory_id)
         try:
-            opened._load(str(files.path / VOTE_NAME))
+            opened._load(str(files.path / VOTE_FILE))
         except BaseException:
             file.close()
             raise
@@ -102,56 +102,56 @@ class VoteFile:
 
     def write(self, term: int, vote: str | None, *, segment: int, group: int) -> None:
         """Write the term and vote durably to both of the file's slots, syncing after each."""
-        self._state = _State(self._state.generation + 1, term, vote, segment, group)
+        self._state = _VoteRecord(self._state.generation + 1, term, vote, segment, group)
         for offset in SLOT_OFFSETS:
-            self._put(offset)
+            self._write_slot(offset)
 
     def close(self) -> None:
         """Close the vote file."""
         self._file.close()
 
-    def _put(self, offset: int) -> None:
-        self._file.write(offset, _encode(self._state, self._directory_id))
+    def _write_slot(self, offset: int) -> None:
+        self._file.write(offset, _encode_slot(self._state, self._directory_id))
         self._file.sync()
 
     def _load(self, where: str) -> None:
         slots = [
-            _decode(self._file.read(offset, SLOT_BYTES), self._directory_id)
+            _decode_slot(self._file.read(offset, SLOT_BYTES), self._directory_id)
             for offset in SLOT_OFFSETS
         ]
         first, second = slots
         if isinstance(first, str) and isinstance(second, str):
             raise JournalError(
                 f"{where}: both slots are unreadable (offset {SLOT_OFFSETS[0]}: {first}; "
-                f"offset {SLOT_OFFSETS[1]}: {second}). {_ADVICE}"
+                f"offset {SLOT_OFFSETS[1]}: {second}). {_RECOVERY_ADVICE}"
             )
-        if isinstance(first, _State) and isinstance(second, _State):
+        if isinstance(first, _VoteRecord) and isinstance(second, _VoteRecord):
             ahead = first.generation - second.generation
             if ahead not in (0, 1) or (ahead == 0 and first != second):
                 raise JournalError(
                     f"{where} is corrupt: the slots at offsets {SLOT_OFFSETS[0]} and {SLOT_OFFSETS[1]} hold generations "
-f"{first.generation} and {second.generation}, which no crash can explain. {_ADVICE}"
+                    f"{first.generation} and {second.generation}, which no crash can explain. {_RECOVERY_ADVICE}"
                 )
-        self._state = first if isinstance(first, _State) else cast("_State", second)
+        self._state = first if isinstance(first, _VoteRecord) else cast("_VoteRecord", second)
         # Rewrite both slots, because the data may exist only in the page cache: still dirty after a kill, or wrongly
         # marked clean after a failed sync. The slot just read must be durable before the other changes, and both before
         # the node acts.
         for offset in SLOT_OFFSETS if first == self._state else reversed(SLOT_OFFSETS):
-            self._put(offset)
+            self._write_slot(offset)
 
 
-def _encode(state: _State, directory_id: bytes) -> bytes:
+def _encode_slot(state: _VoteRecord, directory_id: bytes) -> bytes:
     name = b"" if state.vote is None else state.vote.encode()
     if len(name) > VOTE_BYTES_MAX:
         raise ValueError(f"the node name has {len(name)} bytes; use at most {VOTE_BYTES_MAX} bytes")
-    length = _NOBODY if state.vote is None else len(name)
+    length = _NO_VOTE if state.vote is None else len(name)
     numbers = state.generation, state.term, state.segment, state.group, length
     body = _SLOT.pack(MAGIC, FORMAT_VERSION, *numbers) + name
     body = body.ljust(SLOT_BYTES - _CRC.size, b"\0")
     return body + _CRC.pack(crc32c(body, crc32c(directory_id)))
 
 
-def _decode(slot: bytes, directory_id: bytes) -> _State | str:
+def _decode_slot(slot: bytes, directory_id: bytes) -> _VoteRecord | str:
     """Decode one slot of the vote file, or return a description of its damage."""
     if len(slot) < SLOT_BYTES:
         return f"truncated to {len(slot)} of {SLOT_BYTES} bytes"
@@ -164,4 +164,6 @@ def _decode(slot: bytes, directory_id: bytes) -> _State | str:
     if _CRC.unpack_from(slot, len(body))[0] != crc32c(body, crc32c(directory_id)):
         return "wrong checksum, or from another data directory"
     name = slot[_SLOT.size : _SLOT.size + max(length, 0)]
-    return _State(generation, term, None if length == _NOBODY else name.decode(), segment, group)
+    return _VoteRecord(
+        generation, term, None if length == _NO_VOTE else name.decode(), segment, group
+    )

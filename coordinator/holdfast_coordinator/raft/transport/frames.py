@@ -44,7 +44,7 @@ VERDICT_SEQUENCE = 2**64 - 1
 LENGTH = struct.Struct("<I")
 LENGTH_BYTES = LENGTH.size
 _SEQUENCE = struct.Struct("<Q")
-_KEYS_KNOWN_MAX = 64
+_HMAC_CACHE_SIZE = 64
 """The number of cached HMAC keys; each connection uses two."""
 
 
@@ -62,8 +62,8 @@ def hello(
     """Encode the hello message with which each side opens the handshake."""
     parts = [name.encode() for name in (cluster, sender, receiver)]
     names = b"".join(bytes([len(part)]) + part for part in parts)
-    about = bytes([introduction.state]) + introduction.directory + introduction.limits
-    return MAGIC + names + about + nonce
+    identity = bytes([introduction.state]) + introduction.directory + introduction.limits
+    return MAGIC + names + identity + nonce
 
 
 def parse_hello(data: bytes) -> tuple[str, str, str, Introduction]:
@@ -81,16 +81,16 @@ def parse_hello(data: bytes) -> tuple[str, str, str, Introduction]:
         except UnicodeDecodeError:
             raise Rejected("malformed hello") from None
         position += 1 + length
-    about = data[position : position + INTRODUCTION_BYTES]
-    if len(data) != position + INTRODUCTION_BYTES + NONCE_BYTES or about[0] > MEMBER:
+    identity = data[position : position + INTRODUCTION_BYTES]
+    if len(data) != position + INTRODUCTION_BYTES + NONCE_BYTES or identity[0] > MEMBER:
         raise Rejected("malformed hello")
-    introduction = Introduction(about[1 : 1 + ID_BYTES], about[1 + ID_BYTES :], about[0])
+    introduction = Introduction(identity[1 : 1 + ID_BYTES], identity[1 + ID_BYTES :], identity[0])
     return names[0], names[1], names[2], introduction
 
 
 def decode_verdict(body: bytes) -> Verdict:
     """Decode a peer's decision to accept or reject this node, raising `ConnectionRejected` if malformed."""
-    fields = _unpack(body)
+    fields = _unpack_body(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
         raise Rejected("malformed verdict")
     _, code, admission = fields
@@ -109,7 +109,7 @@ def proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
 
 def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
     """Encode a frame as its length, its message authentication code and `body`."""
-    code = _keyed(key).copy()
+    code = _cached_hmac(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
     packed: bytes = LENGTH.pack(CODE_BYTES + len(body)) + code.digest()[:CODE_BYTES] + body
     return packed
@@ -118,15 +118,15 @@ def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
 def open_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
     """Authenticate a frame, given without its length prefix, and return its body or raise `ConnectionRejected`."""
     body = frame[CODE_BYTES:]
-    code = _keyed(key).copy()
+    code = _cached_hmac(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
     if not hmac.compare_digest(frame[:CODE_BYTES], code.digest()[:CODE_BYTES]):
         raise Rejected("frame code")
     return body
 
 
-@functools.lru_cache(maxsize=_KEYS_KNOWN_MAX)
-def _keyed(key: bytes) -> Any:
+@functools.lru_cache(maxsize=_HMAC_CACHE_SIZE)
+def _cached_hmac(key: bytes) -> Any:
     """Return a cached HMAC object initialized with `key`, to be copied for each frame.
 
     Initialization costs more than hashing a small frame. The OpenSSL object that `hmac.HMAC` wraps needs a third of the
@@ -138,7 +138,7 @@ def _keyed(key: bytes) -> Any:
 
 def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
     """Decode a frame body into its kind and its messages or payloads, or raise `ConnectionRejected`."""
-    fields = _unpack(body)
+    fields = _unpack_body(body)
     if fields is None or len(fields) != 2 or type(fields[1]) is not list:
         raise Rejected("malformed frame")
     kind, items = fields
@@ -153,7 +153,7 @@ def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
     raise Rejected("malformed frame")
 
 
-def _unpack(body: bytes) -> list[Any] | None:
+def _unpack_body(body: bytes) -> list[Any] | None:
     """Decode a msgpack array that starts with an integer frame kind, or return None.
 
     The type is checked exactly, because `False == 0` and `1.0 == 1`.

@@ -48,7 +48,7 @@ from holdfast_coordinator.raft.transport.frames import (
     pack_frame,
     proof,
 )
-from holdfast_coordinator.raft.transport.rejections import BROKEN_OFF
+from holdfast_coordinator.raft.transport.rejections import TLS_HANDSHAKE_ABORTED
 from holdfast_coordinator.raft.transport.tls import (
     ANOTHER_NODES_CERTIFICATE,
     UNEXPECTED_TLS,
@@ -92,34 +92,41 @@ class TransportStats:
 class NetworkListener(Protocol):
     """The receiver of peer messages and connection events; runs on the event loop and must not raise."""
 
-    def on_connected(self, peer: str) -> None: 
+    def on_connected(self, peer: str) -> None:
         """Handle a newly authenticated connection to `peer`."""
-    def on_disconnected(self, peer: str) -> None: 
+
+    def on_disconnected(self, peer: str) -> None:
         """Handle the loss of the connection to `peer`."""
-    def on_messages(self, peer: str, messages: Sequence[Message]) -> None: 
+
+    def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
         """Handle Raft messages from `peer`."""
-    def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None: 
+
+    def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
         """Handle application messages from `peer`."""
-    def on_full(self, peer: str) -> None: 
+
+    def on_full(self, peer: str) -> None:
         """Pause sending to `peer`, whose send buffer is full."""
-    def on_room(self, peer: str) -> None: 
+
+    def on_room(self, peer: str) -> None:
         """Resume sending to `peer`, whose send buffer has drained."""
 
 
-class Gate(Protocol):
+class PeerPolicy(Protocol):
     """The policy that decides whether an authenticated peer is a valid cluster member; must not raise."""
 
-    def introduce(self) -> Introduction: 
+    def introduce(self) -> Introduction:
         """Return this node's data directory id, limits digest and membership state for the handshake."""
-    def judge(self, peer: str, theirs: Introduction) -> Verdict: 
+
+    def judge(self, peer: str, theirs: Introduction) -> Verdict:
         """Decide whether to accept `peer`, given the identity in its handshake."""
+
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
         """Record that this node and `peer` accepted each other, returning False to close the connection.
 
         Called before any message is exchanged.
         """
 
-    def refused_by(self, peer: str, code: str) -> None: 
+    def refused_by(self, peer: str, code: str) -> None:
         """Handle the rejection of this node by `peer` for the reason `code`."""
 
 
@@ -148,23 +155,26 @@ class ConnectionOwner(Protocol):
 
     config: TransportConfig
     certificates: Certificates | None
-    gate: Gate
+    gate: PeerPolicy
     receiver: NetworkListener
     stats: TransportStats
 
-    def admit(self, connection: PeerConnection) -> bool: 
+    def register_connection(self, connection: PeerConnection) -> bool:
         """Register a new unauthenticated connection, returning False if it was closed instead."""
-    def established(self, connection: PeerConnection) -> None: 
+
+    def on_established(self, connection: PeerConnection) -> None:
         """Activate a connection that has completed its handshake."""
-    def lost(self, connection: PeerConnection) -> None: 
+
+    def on_closed(self, connection: PeerConnection) -> None:
         """Unregister a closed connection."""
-    def hello_to(self, peer: str) -> bytes: 
+
+    def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
-    def check_hello(self, data: bytes) -> tuple[str, Introduction]: 
+
+    def check_hello(self, data: bytes) -> tuple[str, Introduction]:
         """Validate a hello and return its sender and introduction, or raise `ConnectionRejected`."""
-    def note_rejected(
-        self, reason: str, peer: str | None, address: object, detail: str
-    ) -> None: 
+
+    def record_rejection(self, reason: str, peer: str | None, address: object, detail: str) -> None:
         """Record why a connection was rejected."""
 
 
@@ -177,56 +187,61 @@ class PeerConnection(asyncio.Protocol):
         """Whether the handshake is complete: both sides are authenticated and have accepted each other."""
         self.was_refused = False
         self.closed = asyncio.Event()
-        self.ended = ""
+        self.close_reason = ""
         """The reason the connection closed, for logging; empty while it is open."""
         self._network = network
         self.dialed = dialed is not None
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
         self._tls: TlsPipe | None = None
-        self._is_leaving = False
-        self._is_over = True
+        self._is_half_closed = False
+        self._is_inactive = True
         """Whether sending and delivery are disabled, because the connection is not yet open or was closed."""
         self._is_full = False
         """Whether the send buffer has reached its high-water mark and not yet drained."""
         self._own_hello = b""
         self._hellos = (b"", b"")
         self._keys = (b"", b"")
-        self._keyed = False
-        self._theirs = Introduction()
+        self._has_keys = False
+        self._peer_introduction = Introduction()
         self._sequences = [0, 0]
         self._timer: asyncio.TimerHandle | None = None
-        self._spoke_at = self._heard_at = self._checked_at = 0.0
+        self._last_sent_at = self._last_received_at = self._checked_at = 0.0
         self._now: Callable[[], float] = lambda: 0.0
         """The event loop's clock, cached because looking up the running loop makes a system call."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake timer and, on an outgoing connection, begin the handshake."""
         transport = cast("asyncio.Transport", transport)  # uvloop's do not inherit from it
-        self._transport, self._is_over = transport, False
+        self._transport, self._is_inactive = transport, False
         transport.set_write_buffer_limits(high=SEND_BUFFER_HIGH_BYTES)
         loop = asyncio.get_running_loop()
         self._now = loop.time
-        self._timer = loop.call_later(HANDSHAKE_SECONDS, self._take_too_long)
-        if not self._network.admit(self):
+        self._timer = loop.call_later(HANDSHAKE_SECONDS, self._on_handshake_timeout)
+        if not self._network.register_connection(self):
             return
         certificates = self._network.certificates
         if certificates is not None:
             self._tls = TlsPipe(certificates.contexts(), dials=self.dialed)
             if self.dialed:
-                self._tls.begin()
-                transport.write(self._tls.take())
+                self._tls.start_handshake()
+                transport.write(self._tls.drain_outgoing())
         elif self.dialed:
-            self._greet()
+            self._send_hello()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record why the connection closed and notify the network."""
-        if self.dialed and self._tls is not None and not self._tls.is_open and not self._is_over:
+        if (
+            self.dialed
+            and self._tls is not None
+            and not self._tls.is_open
+            and not self._is_inactive
+        ):
             self.was_refused = True
-            self._count(BROKEN_OFF)
-        self.ended = self.ended or str(exc or "the peer closed the connection")
+            self._record_rejection(TLS_HANDSHAKE_ABORTED)
+        self.close_reason = self.close_reason or str(exc or "the peer closed the connection")
         self.close()
-        self._network.lost(self)
+        self._network.on_closed(self)
         self.closed.set()
 
     def pause_writing(self) -> None:
@@ -243,37 +258,37 @@ class PeerConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Abort the connection, so that nothing more is sent or delivered."""
-        self.ended = self.ended or "this node closed the connection"
+        self.close_reason = self.close_reason or "this node closed the connection"
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
-        self._transport, self._is_over = None, True
+        self._transport, self._is_inactive = None, True
         self._buffer.clear()
 
     def reject(self, reason: str) -> None:
         """Close the connection and count it as rejected for `reason`."""
-        self.ended = reason
-        self._count(reason)
+        self.close_reason = reason
+        self._record_rejection(reason)
         self.close()
 
-    def _count(self, reason: str, detail: str = "") -> None:
+    def _record_rejection(self, reason: str, detail: str = "") -> None:
         address = None if self._transport is None else self._transport.get_extra_info("peername")
-        self._network.note_rejected(reason, self.peer, address, detail)
+        self._network.record_rejection(reason, self.peer, address, detail)
 
-    def _take_too_long(self) -> None:
-        if self._is_leaving:
+    def _on_handshake_timeout(self) -> None:
+        if self._is_half_closed:
             self.close()
         else:
             self.reject("handshake timeout")
 
-    def _leave(self) -> None:
+    def _half_close(self) -> None:
         """Half-close the connection so that the peer can still read why it was rejected.
 
         If the peer does not then close its side, the handshake timeout does.
         """
-        self._is_leaving = self._is_over = True
+        self._is_half_closed = self._is_inactive = True
         self.was_refused = True
         self._buffer.clear()
         if self._transport is not None:
@@ -288,31 +303,31 @@ class PeerConnection(asyncio.Protocol):
 
     def send_body(self, body: bytes) -> None:
         """Send `body` as one frame, or disconnect the peer if its send buffer has overflowed."""
-        if self._is_over or self._transport is None:
+        if self._is_inactive or self._transport is None:
             return
         if self._is_full and self.unsent_bytes > SEND_BUFFER_MAX_BYTES:
             return self.reject("send buffer overflow")
         frame = pack_frame(self._keys[0], self._sequences[0], body)
         self._sequences[0] += 1
-        self._spoke_at = self._now()
+        self._last_sent_at = self._now()
         stats = self._network.stats
         stats.frames_out += 1
         stats.bytes_out += len(frame)
         self._write(frame)
 
     def _write(self, data: bytes) -> None:
-        if self._is_over or self._transport is None:
+        if self._is_inactive or self._transport is None:
             return
         if self._tls is not None:
             self._tls.write(data)
-            data = self._tls.take()
+            data = self._tls.drain_outgoing()
         self._transport.write(data)
 
     def data_received(self, data: bytes) -> None:
         """Decrypt and process received bytes, closing the connection if they are invalid."""
-        if self._is_over:
+        if self._is_inactive:
             return  # discard data that the loop read before the close
-        self._heard_at = self._now()
+        self._last_received_at = self._now()
         size = len(data) - LENGTH_BYTES
         try:
             if self._tls is None:
@@ -320,73 +335,73 @@ class PeerConnection(asyncio.Protocol):
                 if is_alone and LENGTH.unpack_from(data)[0] == size:
                     self._on_frame(data[LENGTH_BYTES:])  # usually exactly one frame arrives
                 else:
-                    self._take_in(data)
+                    self._parse_frames(data)
             else:
                 self._decrypt(self._tls, data)
         except Rejected as rejected:
             self.reject(rejected.args[0])
         except TlsError as error:
-            self._count(error.reason, error.detail)
+            self._record_rejection(error.reason, error.detail)
             self._flush_tls()
             if self.ready:
                 self.close()
             else:
-                self._leave()
+                self._half_close()
 
     def _decrypt(self, tls: TlsPipe, data: bytes) -> None:
         if tls.feed(data) and self.dialed:
             if (self.peer or "").lower() not in tls.names:
                 self.was_refused = True
                 raise Rejected(ANOTHER_NODES_CERTIFICATE)
-            self._greet()
+            self._send_hello()
         if tls.is_open:
             for piece in tls.read():
-                self._take_in(piece)
-                if self._is_over:
+                self._parse_frames(piece)
+                if self._is_inactive:
                     return
         self._flush_tls()
 
     def _flush_tls(self) -> None:
         """Send pending TLS protocol data: handshake messages, alerts and key updates."""
-        waiting = b"" if self._tls is None else self._tls.take()
+        waiting = b"" if self._tls is None else self._tls.drain_outgoing()
         if not waiting or self._transport is None:
             return
         if self.unsent_bytes > SEND_BUFFER_MAX_BYTES:
             return self.reject("send buffer overflow")
         self._transport.write(waiting)
 
-    def _take_in(self, data: bytes) -> None:
+    def _parse_frames(self, data: bytes) -> None:
         """Split received bytes into frames and handle each, raising `ConnectionRejected` for an invalid one."""
-        kept = self._buffer
-        if kept:
-            kept += data
-        received = kept or data
+        buffer = self._buffer
+        if buffer:
+            buffer += data
+        received = buffer or data
         position, end = 0, len(received)
         network = self._network
-        while not self._is_over and end - position >= LENGTH_BYTES:
+        while not self._is_inactive and end - position >= LENGTH_BYTES:
             (length,) = LENGTH.unpack_from(received, position)
             begin = position + LENGTH_BYTES
             if length > HELLO_BYTES_MAX and not (
                 self.ready and length <= network.config.frame_bytes_max
             ):
-                head = b"" if self._keyed else bytes(received[position:begin])
+                head = b"" if self._has_keys else bytes(received[position:begin])
                 if looks_like_http(head):
-                    return self._show_the_way()
+                    return self._reject_http_client()
                 raise Rejected(UNEXPECTED_TLS if looks_like_tls(head) else "frame too large")
             if begin + length > end:
                 break
             position = begin + length
             frame = bytes(received[begin:position])
             if not self.ready:
-                self._on_first_frames(frame)
+                self._on_setup_frame(frame)
                 continue
             self._on_frame(frame)
-        if self._is_over:
+        if self._is_inactive:
             return
-        if received is kept:
-            del kept[:position]
+        if received is buffer:
+            del buffer[:position]
         elif position < end:
-            kept += received[position:]
+            buffer += received[position:]
 
     def _on_frame(self, frame: bytes) -> None:
         """Authenticate a frame on an established connection and deliver its messages."""
@@ -404,15 +419,15 @@ class PeerConnection(asyncio.Protocol):
         else:
             network.receiver.on_payloads(self.peer or "", items)
 
-    def _show_the_way(self) -> None:
+    def _reject_http_client(self) -> None:
         """Send a wrong-port error to an HTTP client that connected to the Raft port."""
         self._write(refusal("the other nodes"))
-        self._count("HTTP")
-        self._leave()
+        self._record_rejection("HTTP")
+        self._half_close()
 
-    def _on_first_frames(self, frame: bytes) -> None:
+    def _on_setup_frame(self, frame: bytes) -> None:
         """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
-        if self._keyed:
+        if self._has_keys:
             body = open_frame(self._keys[1], VERDICT_SEQUENCE, frame)
             self._on_verdict(decode_verdict(body))
         else:
@@ -422,59 +437,59 @@ class PeerConnection(asyncio.Protocol):
         if self.dialed:
             self._finish_as_dialer(frame)
         elif self.peer is None:
-            self._answer_hello(frame)
+            self._respond_to_hello(frame)
         else:
             expected = proof(self._network.config.secret, b"dialer", *self._hellos)
             if not hmac.compare_digest(frame, expected):
                 raise Rejected("wrong secret")
-            self._become_ready()
+            self._derive_keys_and_check_peer()
 
-    def _answer_hello(self, frame: bytes) -> None:
-        sender, self._theirs = self._network.check_hello(frame)
+    def _respond_to_hello(self, frame: bytes) -> None:
+        sender, self._peer_introduction = self._network.check_hello(frame)
         if self._tls is not None and sender.lower() not in self._tls.names:
             self.peer = sender
             raise Rejected(ANOTHER_NODES_CERTIFICATE)
-        own = self._network.hello_to(sender)
+        own = self._network.build_hello(sender)
         self.peer = sender
         self._hellos = (frame, own)
-        answer = own + proof(self._network.config.secret, b"acceptor", *self._hellos)
-        self._write_handshake(answer)
+        response = own + proof(self._network.config.secret, b"acceptor", *self._hellos)
+        self._write_handshake(response)
 
     def _finish_as_dialer(self, frame: bytes) -> None:
-        answer, given = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
-        self._hellos = (self._own_hello, answer)
+        response, peer_proof = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
+        self._hellos = (self._own_hello, response)
         # Check the proof first, so that unauthenticated data is never parsed.
         expected = proof(self._network.config.secret, b"acceptor", *self._hellos)
-        if not hmac.compare_digest(given, expected):
+        if not hmac.compare_digest(peer_proof, expected):
             raise Rejected("wrong secret")
-        sender, self._theirs = self._network.check_hello(answer)
+        sender, self._peer_introduction = self._network.check_hello(response)
         if sender != self.peer:
             raise Rejected("another node")
-        mine = proof(self._network.config.secret, b"dialer", *self._hellos)
-        self._write_handshake(mine)
-        self._become_ready()
+        own_proof = proof(self._network.config.secret, b"dialer", *self._hellos)
+        self._write_handshake(own_proof)
+        self._derive_keys_and_check_peer()
 
-    def _greet(self) -> None:
+    def _send_hello(self) -> None:
         """Send the hello that starts the handshake on an outgoing connection."""
-        self._own_hello = self._network.hello_to(self.peer or "")
+        self._own_hello = self._network.build_hello(self.peer or "")
         self._write_handshake(self._own_hello)
 
     def _write_handshake(self, data: bytes) -> None:
         self._write(LENGTH.pack(len(data)) + data)
 
-    def _become_ready(self) -> None:
+    def _derive_keys_and_check_peer(self) -> None:
         secret = self._network.config.secret
         out, back = (b"dialer key", b"acceptor key")
         if not self.dialed:
             out, back = back, out
         self._keys = (proof(secret, out, *self._hellos), proof(secret, back, *self._hellos))
-        self._keyed = True
-        verdict = self._network.gate.judge(self.peer or "", self._theirs)
+        self._has_keys = True
+        verdict = self._network.gate.judge(self.peer or "", self._peer_introduction)
         body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admission])
         self._write(pack_frame(self._keys[0], VERDICT_SEQUENCE, body))
         if verdict.code != ACCEPTED:
-            self._count(verdict.code)
-            self._leave()
+            self._record_rejection(verdict.code)
+            self._half_close()
 
     def _on_verdict(self, verdict: Verdict) -> None:
         peer, gate = self.peer or "", self._network.gate
@@ -482,24 +497,24 @@ class PeerConnection(asyncio.Protocol):
             self.was_refused = True
             gate.refused_by(peer, verdict.code)
             raise Rejected(f"refused by peer: {verdict.code}")
-        if not gate.met(peer, self._theirs, verdict):
+        if not gate.met(peer, self._peer_introduction, verdict):
             return self.close()
         self.ready = True
         if self._timer is not None:
             self._timer.cancel()
-        self._spoke_at = self._heard_at = self._checked_at = self._now()
+        self._last_sent_at = self._last_received_at = self._checked_at = self._now()
         self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._keep_alive)
-        self._network.established(self)
+        self._network.on_established(self)
 
     def _keep_alive(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._checked_at > 2 * PING_SECONDS:
             # This process was paused, so the peer's data may still be unread.
-            self._heard_at = now
+            self._last_received_at = now
         self._checked_at = now
-        if now - self._heard_at > SILENCE_SECONDS:
+        if now - self._last_received_at > SILENCE_SECONDS:
             return self.reject("silent peer")
         self._timer = loop.call_later(PING_SECONDS, self._keep_alive)
-        if now - self._spoke_at >= PING_SECONDS:
+        if now - self._last_sent_at >= PING_SECONDS:
             self.send_body(b"")

@@ -31,13 +31,13 @@ from holdfast_coordinator.raft.transport.frames import (
 )
 from holdfast_coordinator.raft.transport.peer_connection import (
     FRAME_TARGET_BYTES,
-    Gate,
     NetworkListener,
     PeerConnection,
+    PeerPolicy,
     TransportConfig,
     TransportStats,
 )
-from holdfast_coordinator.raft.transport.rejections import Rejections
+from holdfast_coordinator.raft.transport.rejections import RejectionLog
 
 if TYPE_CHECKING:
     import random
@@ -49,7 +49,7 @@ log = logging.getLogger("holdfast_coordinator.raft.transport")
 
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
-STRANGERS_MAX = 64
+UNAUTHENTICATED_MAX = 64
 """The maximum number of incoming connections that have not yet authenticated.
 
 Beyond it the oldest is closed. A peer authenticates in milliseconds, so idle connections cannot lock it out.
@@ -76,7 +76,7 @@ class OpenGate:
         """Keep the connection open without recording the peer."""
         return True
 
-    def refused_by(self, peer: str, code: str) -> None: 
+    def refused_by(self, peer: str, code: str) -> None:
         """Ignore a peer's rejection of this node."""
 
 
@@ -90,22 +90,22 @@ class Network:
         *,
         rng: random.Random,
         new_nonce: Callable[[int], bytes],
-        gate: Gate | None = None,
+        gate: PeerPolicy | None = None,
         certificates: Certificates | None = None,
     ) -> None:
         """Create the network, which uses TLS on every connection if `certificates` are given."""
         self.config = config
         self.certificates = certificates
-        self.gate: Gate = gate if gate is not None else OpenGate()
+        self.gate: PeerPolicy = gate if gate is not None else OpenGate()
         self._is_gated = gate is not None
         self.receiver = receiver
-        self._rejections = Rejections(config.node)
+        self._rejections = RejectionLog(config.node)
         self.stats = TransportStats(rejected=self._rejections.counts)
         self._rng = rng
         self._new_nonce = new_nonce
         self._addresses = dict(config.members)
-        self._live: dict[str, PeerConnection] = {}
-        self._strangers: dict[PeerConnection, None] = {}
+        self._connections: dict[str, PeerConnection] = {}
+        self._unauthenticated: dict[PeerConnection, None] = {}
         """The connections that have not completed the handshake, oldest first."""
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
@@ -117,7 +117,7 @@ class Network:
     @property
     def connected(self) -> frozenset[str]:
         """The names of the currently connected peers."""
-        return frozenset(self._live)
+        return frozenset(self._connections)
 
     async def start(self) -> None:
         """Start listening and dialing peers, raising `OSError` if the address cannot be bound."""
@@ -125,9 +125,9 @@ class Network:
         self._server = await asyncio.get_running_loop().create_server(
             lambda: PeerConnection(self, None), host, port, reuse_address=True
         )
-        self._dial()
+        self._update_dialers()
 
-    def _dial(self) -> None:
+    def _update_dialers(self) -> None:
         """Start and cancel dialer tasks to match the current set of peers."""
         for peer in self._dialers.keys() - self._addresses.keys():
             self._dialers.pop(peer).cancel()
@@ -146,9 +146,9 @@ class Network:
         for task in dialers:
             task.cancel()
         await asyncio.gather(*dialers, return_exceptions=True)
-        connections = [*self._live.values(), *self._strangers]
-        self._live.clear()
-        self._strangers.clear()
+        connections = [*self._connections.values(), *self._unauthenticated]
+        self._connections.clear()
+        self._unauthenticated.clear()
         for connection in connections:
             connection.close()
         for connection in connections:
@@ -165,25 +165,25 @@ class Network:
         own = self.config.node
         self._addresses = {**addresses, own: self._addresses[own]}
         if self._server is not None and not self._stopped:
-            self._dial()
+            self._update_dialers()
 
     def silence(self) -> None:
         """Close all connections and refuse new ones; `stop` must still be called."""
         self._stopped = True
-        for connection in [*self._live.values(), *self._strangers]:
+        for connection in [*self._connections.values(), *self._unauthenticated]:
             connection.close()
 
     def send_messages(self, peer: str, messages: Sequence[Message]) -> None:
         """Send Raft messages to `peer` in order, dropping them if it is not connected."""
-        connection = self._live.get(peer)
+        connection = self._connections.get(peer)
         if connection is None:
             return
         if len(messages) == 1:
             message = messages[0]
             if message is not self._last_message:
                 self._last_message = message
-                said = message if isinstance(message, Append | Ack) else encode(message)
-                self._last_body = _encode_msgpack((KIND_RAFT, (said,)))
+                encodable = message if isinstance(message, Append | Ack) else encode(message)
+                self._last_body = _encode_msgpack((KIND_RAFT, (encodable,)))
             connection.send_body(self._last_body)
             return
         packed: list[bytes] = []
@@ -199,18 +199,18 @@ class Network:
 
     def send_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
         """Send application messages to `peer` in one frame, dropping them if it is not connected."""
-        connection = self._live.get(peer)
+        connection = self._connections.get(peer)
         if connection is not None and payloads:
             connection.send_body(msgpack.packb([KIND_APPLICATION, list(payloads)]))
 
     def unsent_bytes(self, peer: str) -> int:
         """Return the number of bytes waiting in the send buffer for `peer`."""
-        connection = self._live.get(peer)
+        connection = self._connections.get(peer)
         return 0 if connection is None else connection.unsent_bytes
 
     # The `ConnectionOwner` interface.
 
-    def hello_to(self, peer: str) -> bytes:
+    def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
         nonce = self._new_nonce(NONCE_BYTES)
         return hello(self.config.cluster, self.config.node, peer, nonce, self.gate.introduce())
@@ -224,18 +224,18 @@ class Network:
         cluster, sender, receiver, introduction = parse_hello(data)
         if cluster != self.config.cluster:
             raise Rejected("another cluster")
-        is_judged = self._is_gated or sender in self._addresses
-        if receiver != self.config.node or sender == receiver or not is_judged:
+        is_known_or_checked_later = self._is_gated or sender in self._addresses
+        if receiver != self.config.node or sender == receiver or not is_known_or_checked_later:
             raise Rejected("another node")
         return sender, introduction
 
     def disconnect(self, peer: str) -> None:
         """Close the connection to `peer`, forcing a new handshake."""
-        connection = self._live.get(peer)
+        connection = self._connections.get(peer)
         if connection is not None:
             connection.close()
 
-    def admit(self, connection: PeerConnection) -> bool:
+    def register_connection(self, connection: PeerConnection) -> bool:
         """Register a new unauthenticated connection, returning False if the network has stopped.
 
         Outgoing connections are few, and do not count towards `UNAUTHENTICATED_MAX`.
@@ -244,40 +244,40 @@ class Network:
             connection.close()
             return False
         if not connection.dialed:
-            at_the_door = [each for each in self._strangers if not each.dialed]
-            if len(at_the_door) >= STRANGERS_MAX:
-                del self._strangers[at_the_door[0]]
-                at_the_door[0].reject("too many strangers")
-        self._strangers[connection] = None
+            incoming = [each for each in self._unauthenticated if not each.dialed]
+            if len(incoming) >= UNAUTHENTICATED_MAX:
+                del self._unauthenticated[incoming[0]]
+                incoming[0].reject("too many strangers")
+        self._unauthenticated[connection] = None
         return True
 
-    def note_rejected(self, reason: str, peer: str | None, address: object, detail: str) -> None:
+    def record_rejection(self, reason: str, peer: str | None, address: object, detail: str) -> None:
         """Count a rejected connection, and log it if an operator can fix the cause."""
         at = str(address[0]) if isinstance(address, tuple) else "an unknown address"
         now = asyncio.get_running_loop().time()
         self._rejections.add(reason, peer=peer, at=at, detail=detail, now=now)
 
-    def established(self, connection: PeerConnection) -> None:
+    def on_established(self, connection: PeerConnection) -> None:
         """Activate an authenticated connection, replacing any older one to the same peer."""
         peer = connection.peer or ""
-        self._strangers.pop(connection, None)
-        older = self._live.pop(peer, None)
+        self._unauthenticated.pop(connection, None)
+        older = self._connections.pop(peer, None)
         if older is not None:
             older.close()
             self.receiver.on_disconnected(peer)
-        self._live[peer] = connection
+        self._connections[peer] = connection
         self.stats.connections += 1
         self._rejections.forget(peer)
         log.info("peer_connected", extra={"peer": peer})
         self.receiver.on_connected(peer)
 
-    def lost(self, connection: PeerConnection) -> None:
+    def on_closed(self, connection: PeerConnection) -> None:
         """Unregister a closed connection, and notify the listener if it was the peer's active one."""
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         peer = connection.peer or ""
-        if self._live.get(peer) is connection:
-            del self._live[peer]
-            log.info("peer_lost", extra={"peer": peer, "reason": connection.ended})
+        if self._connections.get(peer) is connection:
+            del self._connections[peer]
+            log.info("peer_lost", extra={"peer": peer, "reason": connection.close_reason})
             self.receiver.on_disconnected(peer)
 
     async def _keep_dialing(self, peer: str) -> None:

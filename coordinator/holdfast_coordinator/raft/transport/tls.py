@@ -30,7 +30,7 @@ NO_TLS_ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x46"
 """A fatal `protocol_version` TLS alert for plaintext peers, to which OpenSSL itself sends nothing."""
 
 _HANDSHAKE_RECORD = 0x16
-_RECORDS = frozenset({0x15, _HANDSHAKE_RECORD})
+_INITIAL_RECORD_TYPES = frozenset({0x15, _HANDSHAKE_RECORD})
 """The possible first bytes of a TLS stream: the alert and handshake record types."""
 
 NO_TLS = "no TLS"
@@ -55,7 +55,12 @@ def looks_like_tls(head: bytes) -> bool:
 
     Read as the length of a hello, these bytes would far exceed the limit, so the two cannot be confused.
     """
-    return len(head) >= 3 and head[0] in _RECORDS and head[1] == 3 and head[2] in (1, 2, 3, 4)
+    return (
+        len(head) >= 3
+        and head[0] in _INITIAL_RECORD_TYPES
+        and head[1] == 3
+        and head[2] in (1, 2, 3, 4)
+    )
 
 
 class TlsPipe:
@@ -80,26 +85,26 @@ class TlsPipe:
         """The lowercase names in the peer's certificate; empty until the handshake completes."""
         return names_of(self._tls.getpeercert()) if self.is_open else frozenset()
 
-    def take(self) -> bytes:
+    def drain_outgoing(self) -> bytes:
         """Remove and return the encrypted bytes waiting to be sent."""
         return self._outgoing.read()
 
-    def begin(self) -> None:
+    def start_handshake(self) -> None:
         """Start the TLS handshake as the client."""
-        self._shake_hands()
+        self._advance_handshake()
 
     def feed(self, data: bytes) -> bool:
         """Process bytes from the socket and return whether they completed the handshake, or raise `TlsError`."""
         self._incoming.write(data)
         if self.is_open:
             return False
-        if self._received_bytes == 0 and data[0] not in _RECORDS:
+        if self._received_bytes == 0 and data[0] not in _INITIAL_RECORD_TYPES:
             self._outgoing.write(NO_TLS_ALERT)
             raise TlsError(NO_TLS)
         self._received_bytes += len(data)
         if self._received_bytes > HANDSHAKE_BYTES_MAX:
             raise TlsError(TLS_FAILED, f"the TLS handshake exceeds {HANDSHAKE_BYTES_MAX} bytes")
-        return self._shake_hands()
+        return self._advance_handshake()
 
     def read(self) -> Iterator[bytes]:
         """Yield the decrypted data received so far, raising `TlsError` if decryption fails."""
@@ -109,7 +114,7 @@ class TlsPipe:
             except ssl.SSLWantReadError:
                 return
             except ssl.SSLError as error:
-                raise _explain(error) from None
+                raise _to_tls_error(error) from None
             if not data:
                 return  # the peer has shut down TLS
             yield data
@@ -120,25 +125,27 @@ class TlsPipe:
         while view:
             view = view[self._tls.write(view) :]
 
-    def _shake_hands(self) -> bool:
+    def _advance_handshake(self) -> bool:
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise _explain(error) from None
+            raise _to_tls_error(error) from None
         self.is_open = True
         return True
 
 
-def _explain(error: ssl.SSLError) -> TlsError:
+def _to_tls_error(error: ssl.SSLError) -> TlsError:
     if isinstance(error, ssl.SSLCertVerificationError):
         return TlsError(why_refused(error), error.verify_message)
-    word = error.reason or type(error).__name__
-    if word == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+    openssl_reason = error.reason or type(error).__name__
+    if openssl_reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return TlsError(NO_CERTIFICATE)
-    if "ALERT" in word and ("CERTIFICATE" in word or "UNKNOWN_CA" in word):
-        return TlsError(OWN_CERTIFICATE_REFUSED, word)
-    if "ALERT_PROTOCOL_VERSION" in word:
-        return TlsError(NO_TLS, word)
-    return TlsError(TLS_FAILED, word)
+    if "ALERT" in openssl_reason and (
+        "CERTIFICATE" in openssl_reason or "UNKNOWN_CA" in openssl_reason
+    ):
+        return TlsError(OWN_CERTIFICATE_REFUSED, openssl_reason)
+    if "ALERT_PROTOCOL_VERSION" in openssl_reason:
+        return TlsError(NO_TLS, openssl_reason)
+    return TlsError(TLS_FAILED, openssl_reason)
