@@ -68,5 +68,5 @@ async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(small_disk: 
             token = newer
         assert await ending == 1
         assert "No space left on device" in cluster.log("n3")
-        assert "Mend the disk" in cluster.log("n3")
+        assert "repair the disk" in cluster.log("n3")
         assert await acquire(http, cluster.url("n2"), number + 1) > token

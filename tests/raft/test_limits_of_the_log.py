@@ -31,6 +31,6 @@ def test_a_directory_keeps_the_limits_that_its_log_was_decided_under(tmp_path: P
     start(tmp_path, THREE)
     start(tmp_path, THREE)
     for others in (TWO, Limits(), Limits(keys_held_max=7)):
-        with pytest.raises(EngineFailure, match="put the old ones back"):
+        with pytest.raises(EngineFailure, match="put the old values back"):
             start(tmp_path, others)
     start(tmp_path, THREE)

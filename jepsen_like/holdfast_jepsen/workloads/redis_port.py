@@ -43,7 +43,7 @@ if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[
 """
 LOOK: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KEYS[1])}'
 
-NOTHING_DONE: Final = ("LOADING", "TRYAGAIN", "ERR not before every node")
+NOTHING_DONE: Final = ("LOADING", "TRYAGAIN", "ERR this operation is unavailable until every node")
 """With these the port says that a request took no effect: there is no leader, others change the lock, an upgrade is under way."""
 UNKNOWN: Final = "ERR the outcome is unknown"
 OF_ANOTHER_KIND: Final = b"(held by a Holdfast client)"

@@ -104,7 +104,7 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
     for data, words in (
         (bytes(flipped), "SHA-256"),
         (whole[:-1], "the header says"),
-        (b"notes" * 200, "foreign magic"),
+        (b"notes" * 200, "wrong magic number"),
         (impossible, "no hold has a token of the future"),
     ):
         file.write_bytes(data)
