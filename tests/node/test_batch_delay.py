@@ -11,8 +11,8 @@ from holdfast.table import decode_entry, encode_operation
 from holdfast.table.operations import Barrier, Origin
 from holdfast.table.outcomes import Outcome, Passed, Queued, Renewed
 from holdfast_coordinator.node.batch_delay import (
-    ANSWERED_MIN,
-    ENOUGH,
+    BATCH_TARGET_OPERATIONS,
+    EXPECTED_CALLERS_MIN,
     NEXT_REQUEST_WINDOW_NS,
     BatchDelay,
 )
@@ -21,7 +21,7 @@ from holdfast_coordinator.node.batcher import Batcher
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-MANY = 3 * ANSWERED_MIN
+MANY = 3 * EXPECTED_CALLERS_MIN
 AN_HOUR_NS = 3_600 * 10**9
 
 
@@ -55,9 +55,9 @@ async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
 
 
 async def test_an_entry_that_is_worth_it_waits_for_nobody(leader: Leader) -> None:
-    leader.batch_delay.record_responses(outcomes(4 * ENOUGH))
-    assert leader.batch_delay.should_delay(ENOUGH - 1, AN_HOUR_NS)
-    assert not leader.batch_delay.should_delay(ENOUGH, AN_HOUR_NS)
+    leader.batch_delay.record_responses(outcomes(4 * BATCH_TARGET_OPERATIONS))
+    assert leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS - 1, AN_HOUR_NS)
+    assert not leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS, AN_HOUR_NS)
 
 
 async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> None:
@@ -73,9 +73,9 @@ async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> 
 async def test_those_who_are_late_are_expected_if_most_came(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.record_responses(outcomes(MANY))
-    batch_delay.on_entry_appended(MANY - ANSWERED_MIN)
-    assert batch_delay.should_delay(ANSWERED_MIN - 1, AN_HOUR_NS)
-    assert not batch_delay.should_delay(ANSWERED_MIN, AN_HOUR_NS)
+    batch_delay.on_entry_appended(MANY - EXPECTED_CALLERS_MIN)
+    assert batch_delay.should_delay(EXPECTED_CALLERS_MIN - 1, AN_HOUR_NS)
+    assert not batch_delay.should_delay(EXPECTED_CALLERS_MIN, AN_HOUR_NS)
 
 
 async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None:
@@ -85,7 +85,7 @@ async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None
     for _ in range(6):
         batch_delay.record_responses(outcomes(MANY - 1))
         if not waited:
-            batch_delay.record_responses(outcomes(ANSWERED_MIN))
+            batch_delay.record_responses(outcomes(EXPECTED_CALLERS_MIN))
         leader.looked.clear()
         waited.append(batch_delay.should_delay(MANY - 1, 1_000_000))
         if waited[-1]:
@@ -97,7 +97,7 @@ async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None
 async def test_few_never_wait(leader: Leader) -> None:
     """However many entries answer one or two of them."""
     for _ in range(MANY):
-        leader.batch_delay.record_responses(outcomes(ANSWERED_MIN - 1))
+        leader.batch_delay.record_responses(outcomes(EXPECTED_CALLERS_MIN - 1))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 

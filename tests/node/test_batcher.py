@@ -12,7 +12,7 @@ from holdfast_coordinator.node.batcher import (
     ENTRIES_IN_FLIGHT_MAX,
     ENTRY_BYTES_MAX,
     OPERATIONS_PER_ENTRY_MAX,
-    TIME_PERIOD_MS,
+    TICK_INTERVAL_MS,
     Batcher,
 )
 from holdfast_coordinator.raft import EngineConfig
@@ -114,10 +114,10 @@ def test_a_stall_of_the_leader_counts_at_most_the_bound_and_the_rest_is_dropped(
 def test_time_alone_is_proposed_while_a_deadline_exists_and_never_twice_uncommitted() -> None:
     clock = Clock()
     batcher = leader(clock)
-    clock.advance_ms(TIME_PERIOD_MS)
+    clock.advance_ms(TICK_INTERVAL_MS)
     assert cut(batcher, last=5, commit=5, deadlines=False) is None
     assert cut(batcher, last=5, commit=5, deadlines=True) is not None
-    clock.advance_ms(TIME_PERIOD_MS)
+    clock.advance_ms(TICK_INTERVAL_MS)
     assert cut(batcher, last=6, commit=5, deadlines=True) is None
     assert cut(batcher, last=6, commit=6, deadlines=True) is not None
 

@@ -14,7 +14,7 @@ from holdfast_coordinator.node.batcher import Batcher
 from holdfast_coordinator.node.forwarding import (
     FORWARD_AGAIN_MS,
     OPERATIONS_PER_MESSAGE_MAX,
-    RENEWALS_GATHERED_MS,
+    RENEWAL_BATCH_DELAY_MS,
     Forwarding,
     UnreadableMessage,
 )
@@ -254,7 +254,7 @@ async def test_renewals_wait_a_moment_for_each_other(timers: list[Timer]) -> Non
     for _ in range(2):
         node.admit(Barrier())
         node.forwarding.schedule_later()
-    assert [each.seconds for each in timers] == [RENEWALS_GATHERED_MS / 1000]
+    assert [each.seconds for each in timers] == [RENEWAL_BATCH_DELAY_MS / 1000]
     timers[0].call()
     await asyncio.sleep(0)
     assert node.line.sent == [("n2", BOOT, 1, 2)]

@@ -650,7 +650,7 @@ async def test_every_node_serves_after_every_change(
 ) -> None:
     """Each caller has an answer in the end, the tables are equal, and no node waits for yet another term."""
     monkeypatch.setattr(batcher, "OPERATIONS_PER_ENTRY_MAX", 5)
-    monkeypatch.setattr(node, "ANSWERS_AT_ONCE", 0)
+    monkeypatch.setattr(node, "RESPONSES_BEFORE_YIELD", 0)
     cluster = Moving(seed)
     for each in cluster.nodes.values():
         each._table._steps_per_turn = cluster.random.choice((1, 512))

@@ -21,7 +21,7 @@ from holdfast.table.operations import (
 from holdfast.table.outcomes import Granted, Passed, Refused, Released, Renewed, SessionOpened
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
-from holdfast_coordinator.node.forwarding import RENEWALS_GATHERED_MS
+from holdfast_coordinator.node.forwarding import RENEWAL_BATCH_DELAY_MS
 from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
@@ -116,7 +116,7 @@ async def test_renewals_alone_wait_for_company(
     await pair.settle()
     assert not any(call.said for call in renewals)
     ((seconds, go),) = timers
-    assert seconds == RENEWALS_GATHERED_MS / 1000
+    assert seconds == RENEWAL_BATCH_DELAY_MS / 1000
     go()
     await pair.settle()
     assert [type(call.said[0]) for call in renewals] == [Renewed] * 2

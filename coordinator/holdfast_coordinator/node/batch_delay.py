@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Origin
 
-ANSWERED_MIN: Final = 8
+EXPECTED_CALLERS_MIN: Final = 8
 """The minimum number of expected follow-up requests for which delaying a batch pays off."""
 
-ENOUGH: Final = 32
+BATCH_TARGET_OPERATIONS: Final = 32
 """The number of operations at which a batch is appended without further delay."""
 
 NEXT_REQUEST_WINDOW_NS: Final = 10_000_000
@@ -68,7 +68,7 @@ class BatchDelay:
 
     def record_responses(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
         """Count the callers served by an applied entry, whose next requests are now expected."""
-        if len(outcomes) >= ANSWERED_MIN:
+        if len(outcomes) >= EXPECTED_CALLERS_MIN:
             for _, outcome in outcomes:
                 if type(outcome) not in _OUTCOMES_WITHOUT_FOLLOW_UP:
                     self._expected_callers.count += 1
@@ -79,7 +79,7 @@ class BatchDelay:
         `since_ns` is the time since the last entry was appended.
         """
         expected = self._expected_callers.count
-        if expected < ANSWERED_MIN or count >= min(expected, ENOUGH):
+        if expected < EXPECTED_CALLERS_MIN or count >= min(expected, BATCH_TARGET_OPERATIONS):
             return False
         if self._timer is None and not self._has_waited:
             if since_ns > NEXT_REQUEST_WINDOW_NS:

@@ -21,7 +21,7 @@ ELAPSED_MS_MAX: Final = 500
 The rest of a longer leader stall is dropped, which can lengthen leases but never shortens one.
 """
 
-TIME_PERIOD_MS: Final = 250
+TICK_INTERVAL_MS: Final = 250
 """The longest interval between log entries while any deadline is pending."""
 
 OPERATIONS_PER_ENTRY_MAX: Final = 64
@@ -112,7 +112,7 @@ class Batcher:
         self._accepted_ranges.clear()
         self.batch_delay.begin_term()
         self._accounted_ns = self._stamped_ns = self._clock_ns()
-        self.idle_until_ns = self._stamped_ns + TIME_PERIOD_MS * 1_000_000
+        self.idle_until_ns = self._stamped_ns + TICK_INTERVAL_MS * 1_000_000
         self._time_only_index = 0
 
     def enqueue(
@@ -162,7 +162,7 @@ class Batcher:
             self.begin_term(term)
         now_ns = self._clock_ns()
         if not self._queue:
-            is_time = has_deadlines and now_ns - self._stamped_ns >= TIME_PERIOD_MS * 1_000_000
+            is_time = has_deadlines and now_ns - self._stamped_ns >= TICK_INTERVAL_MS * 1_000_000
             due = is_time or raises
             # Allow only one uncommitted time-only entry. Without a quorum they would pile up.
             if not due or self._time_only_index > commit_index:
@@ -192,5 +192,5 @@ class Batcher:
         if operations:
             self.batch_delay.on_entry_appended(len(operations))
         if not queue:
-            self.idle_until_ns = now_ns + TIME_PERIOD_MS * 1_000_000
+            self.idle_until_ns = now_ns + TICK_INTERVAL_MS * 1_000_000
         return encode_batch(level, term, elapsed_ms, operations, wall_ms)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 FORWARD_AGAIN_MS: Final = 1_000
 """The time without progress after which outstanding operations are resent to the leader."""
 
-RENEWALS_GATHERED_MS: Final = 50
+RENEWAL_BATCH_DELAY_MS: Final = 50
 """How long session renewals are held back so that they can share a log entry.
 
 No caller waits for a renewal, and the entry is most of its cost. Any other operation ends the delay. The value is a
@@ -97,7 +97,7 @@ class Forwarding:
         """Schedule forwarding after a short delay, so that session renewals are batched."""
         if self._renewal_timer is None:
             loop = asyncio.get_running_loop()
-            self._renewal_timer = loop.call_later(RENEWALS_GATHERED_MS / 1000, self.schedule)
+            self._renewal_timer = loop.call_later(RENEWAL_BATCH_DELAY_MS / 1000, self.schedule)
 
     def forward(self) -> None:
         """Assign sequence numbers to admitted operations and send all unsent operations to the leader."""

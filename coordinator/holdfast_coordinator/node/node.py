@@ -29,7 +29,7 @@ from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, AppliedTable
-from holdfast_coordinator.node.batcher import TIME_PERIOD_MS, Batcher, no_wall_clock
+from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, no_wall_clock
 from holdfast_coordinator.node.forwarding import Forwarding, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
@@ -64,7 +64,7 @@ After a pause the event loop runs an overdue timer immediately, so one that stay
 
 END_OF_TIME_NS: Final = 2**62
 
-ANSWERS_AT_ONCE: Final = 128
+RESPONSES_BEFORE_YIELD: Final = 128
 """The number of an entry's outcomes delivered without yielding; more than a typical entry has."""
 
 
@@ -426,7 +426,7 @@ class Node:
                 else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
                     del pending.outstanding[origin.sequence]
                     submission.answer(outcome)
-                if number >= ANSWERS_AT_ONCE:
+                if number >= RESPONSES_BEFORE_YIELD:
                     yield
         for callback in self._apply_callbacks.values():
             callback()
@@ -586,7 +586,7 @@ class Node:
     def _on_timer(self) -> None:
         self.run_housekeeping()
         loop = asyncio.get_running_loop()
-        self._housekeeping = loop.call_later(TIME_PERIOD_MS / 1000, self._on_timer)
+        self._housekeeping = loop.call_later(TICK_INTERVAL_MS / 1000, self._on_timer)
 
 
 def why_not_readable(payload: bytes, levels: Levels) -> str | None:

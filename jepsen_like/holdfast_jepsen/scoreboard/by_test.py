@@ -284,7 +284,7 @@ BY_TEST = (
            f"{SNAPSHOTS}/test_compactor.py::test_d23_the_process_ends_with_its_parent"),
     ByTest("sync-again", "D24", "after an error of the disk the journal goes on",
            f"{JOURNAL}/test_journal.py::test_after_an_error_of_the_disk_nothing_is_ever_durable_again",
-           (Journal, "_check", lambda self: None)),
+           (Journal, "_raise_if_failed", lambda self: None)),
     ByTest("decides-first", "D25", "after a stall the deadline is looked at before the sockets",
            "tests/raft/test_engine.py::test_d25_after_a_stall_sockets_are_read_before_an_election",
            (RoundScheduler, "_must_read_sockets_first", _decides_at_once),

@@ -33,15 +33,15 @@ STRETCH = 20
 PACES = (1, *7 * (STRETCH,))
 """One seed in eight runs with the periods as shipped."""
 PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
-    (batcher, ("ELAPSED_MS_MAX", "TIME_PERIOD_MS")),
+    (batcher, ("ELAPSED_MS_MAX", "TICK_INTERVAL_MS")),
     (machine, ("ELAPSED_MS_MAX",)),
-    (node, ("TIME_PERIOD_MS", "LAG_MS_MAX")),
+    (node, ("TICK_INTERVAL_MS", "LAG_MS_MAX")),
     (submissions, ("NO_LEADER_AFTER_MS", "UNKNOWN_AFTER_MS")),
-    (forwarding, ("FORWARD_AGAIN_MS", "RENEWALS_GATHERED_MS")),
+    (forwarding, ("FORWARD_AGAIN_MS", "RENEWAL_BATCH_DELAY_MS")),
     (orphans, ("PEER_DISCONNECTED_MS",)),
     (leadership_transfer, ("TRANSFER_SECONDS", "TRANSFER_REPEAT_SECONDS")),
     (replication, ("COMMIT_TOLD_WITHIN_SECONDS",)),
-    (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "SILENCE_SECONDS")),
+    (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "IDLE_TIMEOUT_SECONDS")),
     (transport, ("DIAL_SECONDS", "REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS")),
     (scheduler, ("JOURNAL_TIMER_SECONDS",)),
     (admin, ("STEP_DOWN_TIMEOUT_SECONDS", "COMMIT_TIMEOUT_SECONDS", "BACKUP_SYNC_TIMEOUT_SECONDS")),

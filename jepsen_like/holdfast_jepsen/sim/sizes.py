@@ -18,8 +18,7 @@ from holdfast.table import deadlines, event_log, history, scanning, steps, swept
 from holdfast.table import deadlocks as blocking
 from holdfast.table import snapshot as table_snapshot
 from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
-from holdfast_coordinator.node import batch_delay as gathering
-from holdfast_coordinator.node import batcher, forwarding, node, orphans
+from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
 from holdfast_coordinator.raft.core import apply, replication
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import snapshot_transfer, snapshots
@@ -59,9 +58,9 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((scanning,), "RECORDS_PER_STEP", (1, SHIPPED)),
     ((transport,), "FRAME_TARGET_BYTES", (1, 500, SHIPPED)),
     ((peer_connection,), "SEND_BUFFER_HIGH_BYTES", (4_000, SHIPPED)),
-    ((node,), "ANSWERS_AT_ONCE", (0, 1, SHIPPED)),
-    ((gathering,), "ANSWERED_MIN", (1, 3, SHIPPED)),
-    ((gathering,), "ENOUGH", (2, SHIPPED)),
+    ((node,), "RESPONSES_BEFORE_YIELD", (0, 1, SHIPPED)),
+    ((batch_delay,), "EXPECTED_CALLERS_MIN", (1, 3, SHIPPED)),
+    ((batch_delay,), "BATCH_TARGET_OPERATIONS", (2, SHIPPED)),
     ((history,), "UNRANKED_MAX", (0, 2, SHIPPED)),
     ((swept_heap,), "AT_A_TIME", (1, 5, SHIPPED)),
 )

@@ -180,7 +180,7 @@ class WiredEngine(Engine):
     def half_to(self, peer: str) -> Half | None:
         """This end of the stream that connects it with a peer."""
         network = cast("Any", self._resources.network)
-        connection = None if network is None else network._live.get(peer)
+        connection = None if network is None else network._connections.get(peer)
         return None if connection is None else connection._transport
 
     def _sends_news(self, peer: str, messages: Sequence[Message]) -> None:

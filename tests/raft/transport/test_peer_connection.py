@@ -14,10 +14,10 @@ from holdfast_coordinator.raft.core.messages import TermNotice
 from holdfast_coordinator.raft.transport.frames import CODE_BYTES, LENGTH_BYTES
 from holdfast_coordinator.raft.transport.peer_connection import (
     HANDSHAKE_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
     PING_SECONDS,
     SEND_BUFFER_HIGH_BYTES,
     SEND_BUFFER_MAX_BYTES,
-    SILENCE_SECONDS,
     PeerConnection,
 )
 from holdfast_coordinator.raft.transport.peer_network import Network
@@ -198,7 +198,7 @@ class TestSilence:
 
     async def test_a_peer_that_says_nothing_for_long_is_gone(self, pair: Pair, time: Time) -> None:
         """Not yet at the limit, and then at the next look."""
-        time.pass_by(SILENCE_SECONDS)
+        time.pass_by(IDLE_TIMEOUT_SECONDS)
         assert not pair.one.wire.is_aborted
         time.pass_by(PING_SECONDS)
         assert pair.one.wire.is_aborted
@@ -209,10 +209,10 @@ class TestSilence:
 
     async def test_a_process_that_stood_still_reads_first(self, pair: Pair, time: Time) -> None:
         """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
-        time.now += 10 * SILENCE_SECONDS
+        time.now += 10 * IDLE_TIMEOUT_SECONDS
         time.pass_by(0)
         assert not pair.one.wire.is_aborted
-        time.pass_by(SILENCE_SECONDS + PING_SECONDS)
+        time.pass_by(IDLE_TIMEOUT_SECONDS + PING_SECONDS)
         assert pair.one.wire.is_aborted
 
 
@@ -298,7 +298,7 @@ async def test_a_peer_may_be_sent_away_as_it_comes(
     monkeypatch.setattr(pair.one.ears, "on_connected", network.disconnect)
     pair.carry()
     assert pair.one.wire.is_aborted
-    time.pass_by(10 * SILENCE_SECONDS)
+    time.pass_by(10 * IDLE_TIMEOUT_SECONDS)
     assert pair.one.rejected == {}
 
 

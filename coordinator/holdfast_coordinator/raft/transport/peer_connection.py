@@ -66,7 +66,7 @@ HANDSHAKE_SECONDS = 2.0
 """The timeout for the handshake, which takes a real peer only milliseconds."""
 PING_SECONDS = 0.5
 """The idle time after which an empty frame is sent as a keepalive."""
-SILENCE_SECONDS = 3.0
+IDLE_TIMEOUT_SECONDS = 3.0
 """The time without any data from a peer after which its connection is closed."""
 FRAME_TARGET_BYTES = 512 * 1024
 """The approximate size up to which messages are batched into one frame."""
@@ -513,7 +513,7 @@ class PeerConnection(asyncio.Protocol):
             # This process was paused, so the peer's data may still be unread.
             self._last_received_at = now
         self._checked_at = now
-        if now - self._last_received_at > SILENCE_SECONDS:
+        if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
             return self.reject("silent peer")
         self._timer = loop.call_later(PING_SECONDS, self._keep_alive)
         if now - self._last_sent_at >= PING_SECONDS:
