@@ -1,4 +1,4 @@
-"""The payment ledger: a double-entry ledger that refuses stale writers and second captures in the transaction that would post them.
+"""A double-entry payment ledger that refuses stale writers and duplicate captures in the booking transaction.
 
     from holdfast_ledger import Duplicate, Ledger
     from holdfast.fencing import Stale
@@ -10,7 +10,7 @@
 
 With asyncio: `async with AsyncLedger(...) as ledger:` and `await` before each call.
 
-Needs the `ledger` (or `postgres`) extra. It knows neither the cluster nor the client: a fence is a number.
+Needs the `ledger` (or `postgres`) extra. The ledger never contacts the cluster; it only compares fences.
 """
 
 from __future__ import annotations

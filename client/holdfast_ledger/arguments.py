@@ -19,11 +19,11 @@ class FencedGrant(Protocol):
 
     @property
     def keys(self) -> Sequence[str]:
-        """Return the locked keys."""
+        """The locked keys."""
 
     @property
     def fence(self) -> int | None:
-        """Return the fence of the keys, or None if they have none."""
+        """The fencing token of the grant, or None if it has none."""
 
 
 def checked_hold(
@@ -36,7 +36,7 @@ def checked_hold(
         fence, key = key.fence, key.keys
     if fence is None:
         raise TypeError(
-            "a fence is an integer, not None: pass a grant, or a key and its fence; a lock with several holders has none"
+            "a fence must be an integer, not None: pass a grant, or a key and its fence; a lock with several holders has none"
         )
     return checked_keys(key), checked_fence(fence)
 

@@ -1,6 +1,6 @@
 """The ledger for asyncio. Each call runs in a thread, so that the loop that renews the lock never waits for a disk.
 
-Rule: cancelling a call does not cancel its transaction, which a thread is already running. Its outcome is then unknown until the
+Cancelling a call does not cancel its transaction, which a thread is already running. Its outcome is then unknown until the
 call is repeated (`Duplicate` without differences: it took effect).
 """
 
@@ -26,7 +26,16 @@ if TYPE_CHECKING:
 
 
 class AsyncLedger:
-    """`async with AsyncLedger(...) as ledger:`, and the calls of `Ledger` with `await`. Safe to share between tasks."""
+    """The asyncio version of `Ledger`, used with `async with` and safe to share between tasks.
+
+    Its methods have the same arguments, results and errors as those of `Ledger`.
+
+    Args:
+        ledger: A SQLite path or SQLAlchemy URL, opened by `async with` or by the first call. Alternatively an open
+            `Ledger`, which keeps its own settings and which the caller must close.
+        lock_wait_ms: How long a transaction waits for another one.
+        on_refused: Called with every `Stale`, in the refused thread.
+    """
 
     def __init__(
         self,
@@ -35,8 +44,6 @@ class AsyncLedger:
         lock_wait_ms: int = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,
     ) -> None:
-        """`ledger`: what `Ledger` takes; it is opened by `async with`, or by the first call. Or a ledger that is open: it keeps
-        its own settings and stays the caller's, who also closes it."""
         self._is_ours = not isinstance(ledger, Ledger)
         self._open: Callable[[], Ledger]
         if isinstance(ledger, Ledger):
@@ -54,7 +61,7 @@ class AsyncLedger:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close every connection, except those of a ledger that was given."""
+        """Close the database connections, unless the caller supplied an open `Ledger`."""
         await asyncio.to_thread(self._close)
 
     async def raise_floor(
@@ -130,19 +137,19 @@ class AsyncLedger:
         return await asyncio.to_thread(lambda: self._ledger().refundable(payment))
 
     async def orders(self) -> frozenset[tuple[str, str]]:
-        """See `Ledger.orders`."""
+        """Return every booked `(payment, action)` pair, as `Ledger.orders` does."""
         return await asyncio.to_thread(lambda: self._ledger().orders())
 
     async def floor(self, key: str) -> int | None:
-        """See `Ledger.floor`."""
+        """Return the highest fence seen for `key`, as `Ledger.floor` does."""
         return await asyncio.to_thread(lambda: self._ledger().floor(key))
 
     async def balances(self) -> dict[tuple[str, str], int]:
-        """See `Ledger.balances`."""
+        """Return the balance of every account, as `Ledger.balances` does."""
         return await asyncio.to_thread(lambda: self._ledger().balances())
 
     async def check_balanced(self) -> Books:
-        """See `Ledger.check_balanced`."""
+        """Verify that the ledger balances and return its totals, as `Ledger.check_balanced` does."""
         return await asyncio.to_thread(lambda: self._ledger().check_balanced())
 
     # -- in a thread

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 NAMED_MAX: Final = 5
-"""Payments named in one error: enough to begin a search, and short enough for a log line."""
+"""Maximum payments listed in an audit error, so that it fits a log line."""
 
 
 def check_books(connection: Connection) -> Books:
@@ -29,7 +29,7 @@ def check_books(connection: Connection) -> Books:
     totals = {currency: int(total) for currency, total in connection.execute(turnover)}
     captures, refunds = counts.get(CAPTURE, 0), counts.get(REFUND, 0)
     if number != 2 * (captures + refunds):
-        raise Unbalanced(f"{number} entries for {captures + refunds} payments")
+        raise Unbalanced(f"the ledger has {number} entries for {captures + refunds} payments; expected two each")
     return Books(captures, refunds, number, totals)
 
 

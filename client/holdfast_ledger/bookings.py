@@ -77,7 +77,7 @@ def refundable(connection: Connection, payment: str) -> int:
 def _capture_of(connection: Connection, payment: str) -> Payment:
     captured = find(connection, payment, CAPTURE)
     if captured is None:
-        raise NotCaptured("nothing was captured under the payment to refund")
+        raise NotCaptured("the payment to refund has not been captured; capture it first")
     return captured
 
 
@@ -115,7 +115,7 @@ def _check_refund(connection: Connection, row: Payment) -> None:
 
 
 def _post(connection: Connection, row: Payment) -> None:
-    """Move the amount between the two accounts. They are opened in one order everywhere, so that no two writers can deadlock."""
+    """Insert the debit and credit entries of a booking, creating accounts in sorted order to avoid deadlocks."""
     sign = 1 if row.action == CAPTURE else -1
     sides = {CUSTOMERS + row.customer: -sign * row.amount, REVENUE: sign * row.amount}
     for account in sorted(sides):

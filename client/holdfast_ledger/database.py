@@ -1,15 +1,13 @@
-"""The database of the ledger: how a transaction begins, how long it waits, when it is retried, and what its failure means.
+"""Transactions, timeouts and retries for the ledger's database.
 
-The rule: an outcome is of one of three kinds.
+A transaction can fail in three ways:
 
 * `work` raises, or its connection breaks before COMMIT was sent: nothing took effect, on either database.
 * The database refuses the COMMIT (a serialization failure, a constraint): nothing took effect.
-* COMMIT was sent and its response is lost: `CommitUnknown`. It is not retried here; the caller asks again.
+* COMMIT was sent and its response is lost: `CommitUnknown`. It is not retried here; the caller repeats the call.
 
 Only the first two are retried, and only for a temporary cause: a deadlock, a serialization failure, a connection that the server
-or a pooler had closed meanwhile. So a retry never does a thing twice.
-
-It knows SQLAlchemy and the two databases, and nothing of payments.
+or a pooler had closed meanwhile. A retry therefore never applies a write twice.
 """
 
 from __future__ import annotations
@@ -32,21 +30,22 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, RootTransaction
 
 LOCK_WAIT_MS: Final = 10_000
-"""How long a writer waits for the one before it. A transaction here takes milliseconds: after ten seconds its process is frozen or
-its disk is stuck. On PostgreSQL the server ends a transaction whose process says nothing for as long, so that a frozen worker does
-not keep everybody from its floor."""
+"""Default timeout for a database lock; a ledger transaction normally takes milliseconds.
+
+PostgreSQL also aborts a transaction that is idle for this long, so that a frozen worker cannot block other writers.
+"""
 
 ATTEMPTS_MAX: Final = 5
-"""Of one transaction. Writers here lock in one order, so a deadlock needs a stranger on the same tables; five are a fault."""
+"""Maximum attempts per transaction; ledger writers lock in a fixed order, so deadlocks are rare."""
 
 POOL_SIZE: Final = 4
-"""Connections kept to a database: SQLite has one writer anyway, and a worker of PostgreSQL needs one or two."""
+"""Size of the connection pool; SQLite has a single writer, and a PostgreSQL worker needs one or two connections."""
 
 CONNECT_SECONDS: Final = 10
-"""For a connection to PostgreSQL. The system's own limit is minutes."""
+"""Timeout for connecting to PostgreSQL; the operating system's default is minutes."""
 
 SILENCE_MS: Final = 15_000
-"""A server that acknowledges nothing for so long is gone; without it a cut line is noticed after hours."""
+"""Timeout for unacknowledged TCP data; without it a dead connection is noticed only after hours."""
 
 _WAITS: Final = text(
     "SELECT set_config('lock_timeout', :wait, true), "
@@ -54,17 +53,21 @@ _WAITS: Final = text(
 )
 
 _TRANSIENT: Final = frozenset({"40001", "40P01"})
-"""Serialization failure and deadlock: PostgreSQL has rolled the transaction back, and the next attempt may succeed."""
+"""The retryable PostgreSQL SQLSTATEs: serialization failure and deadlock."""
 
 Result = TypeVar("Result")
 
 
 class Database:
-    """One database with the ledger's manners. Safe to share between threads."""
+    """A thread-safe runner of ledger transactions, with timeouts and retries."""
 
     def __init__(self, target: str | Path, *, lock_wait_ms: int = LOCK_WAIT_MS) -> None:
-        """`target`: a path (SQLite) or a SQLAlchemy URL; text without `://` is a path. Connects to nothing yet. Raises
-        `NotImplementedError` for a database that the guard does not run on, `ValueError` for an asynchronous driver."""
+        """Create the engine for a SQLite path or a SQLAlchemy URL, without connecting; text without `://` is a path.
+
+        Raises:
+            NotImplementedError: The database is neither SQLite nor PostgreSQL.
+            ValueError: The driver is asynchronous.
+        """
         if isinstance(target, str) and "://" not in target and target != ":memory:":
             target = Path(target)
         url = _file_url(target) if isinstance(target, Path) else make_url(sql_address(target))
@@ -88,10 +91,10 @@ class Database:
         return self._tried({}, work)
 
     def read(self, work: Callable[[Connection], Result]) -> Result:
-        """Run `work` in a transaction that sees one moment, however many statements it reads with."""
+        """Run `work` in a read transaction whose statements all see the same snapshot."""
         options: dict[str, Any] = {engines.READS: True}
         if self.dialect == "postgresql":
-            # READ COMMITTED would show each statement another moment; SQLite's readers see one by themselves.
+            # READ COMMITTED would take a new snapshot per statement; SQLite keeps one by default.
             options |= {"isolation_level": "REPEATABLE READ", "postgresql_readonly": True}
         return self._tried(options, work)
 
@@ -128,12 +131,12 @@ def _commit(transaction: RootTransaction) -> None:
         if engines.is_refused_commit(error):
             raise
         raise CommitUnknown(
-            "the answer to the commit was lost: ask again with the same arguments"
+            "the response to the commit was lost; retry with the same arguments"
         ) from error
 
 
 def _is_of_the_moment(error: DBAPIError) -> bool:
-    """Whether another attempt may succeed. (What is unknown never comes here: it is no `DBAPIError`.)"""
+    """Return whether a database error is safe to retry: a closed connection, deadlock or serialization failure."""
     return error.connection_invalidated or engines.state_of(error) in _TRANSIENT
 
 
@@ -148,7 +151,7 @@ def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
 
     @event.listens_for(engine, "begin")
     def on_begin(connection: Connection) -> None:
-        # Of the transaction, not of the session: a pooler may hand the session to others.
+        # Set the timeouts per transaction, because a pooler may share the session.
         connection.execute(_WAITS, {"wait": f"{lock_wait_ms}ms"})
 
     return engine

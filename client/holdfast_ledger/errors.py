@@ -1,4 +1,4 @@
-"""The errors of the ledger. None of these calls changed anything, except `CommitUnknown`, which may have.
+"""The errors of the ledger; all except `CommitUnknown` mean that the call changed nothing.
 
 `holdfast.fencing.Stale` belongs to the same family. An exception of the database itself (`sqlalchemy.exc.DBAPIError`: no
 connection, a lock time-out) comes before the commit, so that call changed nothing either.
@@ -18,11 +18,14 @@ if TYPE_CHECKING:
 class Duplicate(HoldfastError):
     """The capture, or the refund with this id, is already booked, usually by an earlier delivery of the message.
 
-    What to do: treat the message as done, unless `differences` says that it asked for something else under the same name.
+    Treat the message as done, unless `differences` shows that it reused the id for a different request.
+
+    Attributes:
+        recorded: The existing booking.
+        differences: The names of the fields in which the request differs from that booking.
     """
 
     def __init__(self, recorded: Payment, differences: tuple[str, ...]) -> None:
-        """`recorded` is what the ledger has; `differences` names the fields in which the request departs from it."""
         odd = f"; the request differs in {', '.join(differences)}" if differences else ""
         hint = "; a further refund needs its own refund_id" if recorded.action == REFUND else ""
         super().__init__(f"{recorded.action} of this payment is already recorded{odd}{hint}")
@@ -30,33 +33,38 @@ class Duplicate(HoldfastError):
         self.differences = differences
 
     def __reduce__(self) -> tuple[type[Duplicate], tuple[Payment, tuple[str, ...]]]:
-        """Errors cross process pools; the default would lose an argument."""
+        """Pickle both arguments, so that the error can cross a process pool."""
         return type(self), (self.recorded, self.differences)
 
 
 class NotCaptured(HoldfastError):
-    """A refund of a payment that was never captured. What to do: try again after the capture, or report the message."""
+    """The payment to refund has not been captured; retry after the capture, or report the message."""
 
 
 class RefundRefused(HoldfastError):
-    """A refund that does not fit its capture: another customer or currency, or more than is left to refund. Report the message."""
+    """The refund exceeds the refundable amount, or its customer or currency differs from the capture.
+
+    Report the message; a retry fails in the same way.
+    """
 
 
 class CommitUnknown(UnknownOutcome):
-    """The commit was sent, and its answer was lost: the transaction took effect, or it did not.
+    """The response to a commit was lost, so the transaction may or may not have taken effect.
 
-    What to do: ask again with the same arguments, as long as you hold the lock. If it took effect, a capture or refund is answered
-    with `Duplicate` without `differences`; a floor that was raised passes once more. Do not answer the customer before you know.
+    Retry with the same arguments while you hold the lock. If the first call took effect, a capture or refund raises
+    `Duplicate` without `differences`, and `raise_floor` succeeds again. Do not respond to the customer before you know the
+    outcome.
     """
 
 
 class UnsafeFile(HoldfastError):
-    """The SQLite file of the ledger cannot be relied on: others may write to it without seeing what this process writes, or it was
-    removed or replaced while the ledger had it open. Nothing was recorded.
+    """The ledger's SQLite file is unsafe to use, and nothing was recorded.
 
-    What to do: the text says how the file has to be reached. If it was removed, find out by whom and put it back before you open
-    the ledger again: an empty one knows no payment, and would capture each once more."""
+    Either other processes could write to it without seeing this process's writes, or it was removed or replaced while open.
+    The message explains how to access the file safely. Restore a removed file before reopening the ledger: an empty ledger
+    would capture every payment again.
+    """
 
 
 class Unbalanced(HoldfastError):
-    """The books do not add up. What to do: stop paying, and look at the payments that the text names."""
+    """The ledger's entries are inconsistent; stop processing and inspect the payments that the message names."""

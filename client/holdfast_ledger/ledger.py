@@ -1,10 +1,10 @@
-"""The payment ledger: every payment once, every book balanced, whichever worker writes and however late.
+"""The blocking payment ledger, which books each capture and refund at most once.
 
-The rule: a movement of money is ONE transaction that (1) raises the fence of each of its keys to its own, or is refused as
-`Stale`; (2) inserts the payment under its unique name, or is refused as `Duplicate`; (3) posts entries that sum to zero. Stale
-comes first: a worker that has lost its lock learns that, and not the outcome of the others' work.
+A booking is one transaction that (1) checks and records the fence of each key, or raises `Stale`; (2) inserts the payment
+under its unique id, or raises `Duplicate`; (3) posts entries that sum to zero. The fence comes first, so a worker that has
+lost its lock always learns so.
 
-It does not know the cluster, its clocks, or the holders; it needs only their fences. It stores no time of day.
+The ledger needs no connection to the cluster and stores no timestamps.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Ledger:
             raise
 
     def close(self) -> None:
-        """Close every connection."""
+        """Close all database connections of the ledger."""
         self._database.close()
 
     def __enter__(self) -> Self:
@@ -257,17 +257,32 @@ class Ledger:
         return self._database.read(lambda connection: refundable(connection, id_text(payment)))
 
     def orders(self) -> frozenset[tuple[str, str]]:
-        """Return every `(payment, action)` that is recorded: for a report on a small ledger, since it reads them all."""
+        """List all bookings; this reads the whole table, so it suits only small ledgers.
+
+        Returns:
+            The distinct `(payment, action)` pairs.
+        """
         statement = select(payments.c.payment, payments.c.action)
         rows = self._database.read(lambda connection: connection.execute(statement).all())
         return frozenset((payment, action) for payment, action in rows)
 
     def floor(self, key: str) -> int | None:
-        """Return the highest fence that the ledger has seen for `key`, or None."""
+        """Look up the highest fence that the ledger has seen for a key.
+
+        Args:
+            key: The lock key.
+
+        Returns:
+            The fence, or None for an unknown key.
+        """
         return self._database.read(lambda connection: self._guard.highest(connection, key))
 
     def balances(self) -> dict[tuple[str, str], int]:
-        """Return the balance of every account as `{(account, currency): minor units}`. They sum to zero in each currency."""
+        """Compute the balance of every account.
+
+        Returns:
+            The balances in minor units, keyed by `(account, currency)`. They sum to zero in each currency.
+        """
         statement = (
             select(entries.c.account, entries.c.currency, func.sum(entries.c.amount))
             .group_by(entries.c.account, entries.c.currency)
@@ -277,9 +292,15 @@ class Ledger:
         return {(account, currency): int(total) for account, currency, total in rows}
 
     def check_balanced(self) -> Books:
-        """Verify the books and return their totals. Raises `Unbalanced`, naming the first payments that do not add up.
+        """Verify that the ledger balances.
 
-        Each payment has exactly two entries, of its own amount and currency, one the opposite of the other. The refunds of a
-        payment do not exceed its capture.
+        Each booking must have exactly two opposite entries of its amount and currency, and the refunds of a payment must
+        not exceed its capture.
+
+        Returns:
+            The counts and turnover of the ledger.
+
+        Raises:
+            Unbalanced: A check failed. The message names the first affected payments.
         """
         return self._database.read(check_books)

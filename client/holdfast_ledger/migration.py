@@ -21,7 +21,7 @@ _CREATE_LOCK: Final = 0x686F6C64
 """The advisory lock under which PostgreSQL creates the tables ("hold"), since CREATE TABLE IF NOT EXISTS races with itself."""
 
 _MIGRATED: Final = ("payments", "entries")
-"""In the order in which writers lock them, so that the migration cannot deadlock with a writer."""
+"""The tables to migrate, in the order in which writers lock them, to avoid a deadlock."""
 
 _NEW_COLUMN: Final = f"refund_id VARCHAR({NAME_BYTES_MAX}) DEFAULT '' NOT NULL"
 _NEW_KEY: Final = "(payment, action, refund_id)"

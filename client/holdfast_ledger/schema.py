@@ -1,4 +1,4 @@
-"""The tables of the ledger, and what one row of `payments` means.
+"""The table definitions and record types of the ledger.
 
 The database itself enforces: one row per payment, action and refund id; amounts are positive integers of the minor unit (cents);
 an entry belongs to a payment and to an account of its own currency.
@@ -24,13 +24,13 @@ from sqlalchemy import (
 from holdfast.fencing.sql import fences_table
 
 AMOUNT_MINOR_MAX: Final = 10**12
-"""Ten thousand million of a currency with cents: above every real payment, and nine million of them still sum within 64 bits."""
+"""Maximum amount in minor units; nine million such amounts still sum within 64 bits."""
 
 NAME_BYTES_MAX: Final = 256
-"""Of a payment, refund or customer id: longer than any real one, short enough to index."""
+"""Maximum size of a payment, refund or customer id, short enough to index."""
 
 CURRENCY_CHARACTERS: Final = 3
-"""ISO 4217: EUR, USD, JPY."""
+"""The length of an ISO 4217 currency code, such as EUR."""
 
 CAPTURE: Final = "capture"
 REFUND: Final = "refund"
@@ -40,7 +40,7 @@ NO_REFUND_ID: Final = ""
 
 REVENUE: Final = "revenue"
 CUSTOMERS: Final = "customers/"
-"""The two sides of every payment: a capture moves its amount from `customers/<id>` to `revenue`, a refund back."""
+"""The prefix of customer accounts; a capture moves money from `customers/<id>` to `revenue`, and a refund back."""
 
 metadata: Final = MetaData()
 
@@ -70,7 +70,7 @@ accounts: Final[Table] = Table(
 entries: Final[Table] = Table(
     "entries",
     metadata,
-    # SQLite counts an INTEGER PRIMARY KEY by itself, and only one spelled exactly so.
+    # SQLite auto-increments only a column declared exactly as INTEGER PRIMARY KEY.
     Column("entry", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
     Column("payment", String(NAME_BYTES_MAX), nullable=False),
     Column("action", String(16), nullable=False),
@@ -105,7 +105,7 @@ class Payment:
 
 @dataclass(frozen=True)
 class Books:
-    """What `check_balanced` counted: payments by action, entries, and the turnover of each currency in minor units."""
+    """The totals of a ledger: counts of captures, refunds and entries, and turnover per currency in minor units."""
 
     captures: int
     refunds: int

@@ -1,12 +1,12 @@
-# A Holdfast cluster: three nodes on this machine. `holdfast up` runs it as it stands.
+# A Holdfast cluster: three nodes on this machine. `holdfast up` runs it unchanged.
 # All nodes read the same file. `cluster`, `nodes`, `limits` and `quotas` must be the same on all of them.
 # docs/reference/configuration.md describes every setting.
 
 # Name of the cluster. A node refuses connections and data of a cluster with another name.
 cluster: holdfast-local
 
-# Raise it by one for each restore, on every machine (docs/operations/backup-and-restore.md). New fences are then above all earlier ones, and nodes
-# of the old cluster are refused.
+# Raise it by one for each restore, on every machine (docs/operations/backup-and-restore.md). New fences are then above all
+# earlier ones, and nodes of the old cluster are refused.
 # incarnation: 1
 
 # Raise it by one for each change of an address below (docs/operations/replacing-a-node.md).
@@ -46,11 +46,11 @@ data_dir: ./data
 #       may:
 #         - {rights: [acquire], prefixes: [payments/]}  # without prefixes: every key
 
-# Allows addresses that other machines can reach without a secret and without access. Only with these words:
+# Allows addresses that other machines can reach without a secret and without access. Requires this exact phrase:
 # insecure: "whoever reaches these addresses may do everything"
 
 # Use an odd number: three nodes tolerate the loss of one, five the loss of two.
-# `redis` is optional: the address for lock clients of Redis (docs/guide/redis-port.md).
+# `redis` is optional: the address for Redis lock clients (docs/guide/redis-port.md).
 nodes:
   - {name: n1, http: 127.0.0.1:7601, raft: 127.0.0.1:7701, redis: 127.0.0.1:7801}
   - {name: n2, http: 127.0.0.1:7602, raft: 127.0.0.1:7702, redis: 127.0.0.1:7802}
@@ -62,7 +62,7 @@ nodes:
 #   election_ms_min: 400      # without a heartbeat for a time between these two, a node starts an election
 #   election_ms_max: 800
 
-# When a node replaces its journal by a snapshot: after so many entries or so much data, whichever comes first.
+# When a node replaces its journal by a snapshot: after this many entries or MiB, whichever comes first.
 # snapshots:
 #   after_entries: 100000
 #   after_mib: 64
@@ -71,19 +71,19 @@ nodes:
 # Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
 # format_level_max: 1
 
-# The page for people at /ui/ of each node (docs/operations/console.md).
+# The web console at /ui/ of each node (docs/operations/console.md).
 # console: false
 
 # A request beyond a limit gets 429 `limit_reached` (or 413) with the name of the limit.
 # limits:
-#   body_bytes_max: 65536     # of a request
+#   body_bytes_max: 65536     # size of a request body
 #   list_limit_max: 1000      # locks in one page of a listing
-#   watchers_max: 1000        # streams of events on one node
-#   connections_max: 20000    # of one node; and from one address:
+#   watchers_max: 1000        # event streams per node
+#   connections_max: 20000    # per node
 #   connections_per_peer_max: 5000
-#   head_read_ms_max: 10000   # to receive the head of a request
-#   header_bytes_max: 8190    # of one line of a head
-#   headers_max: 64           # lines of a head
+#   head_read_ms_max: 10000   # timeout for receiving the request headers
+#   header_bytes_max: 8190    # size of one header
+#   headers_max: 64           # headers per request
 #   done_max: 100000          # retained done records
 
 # Limits for one tenant: for all keys with a prefix, or for all sessions with an owner. The cluster counts `sessions`, `holds` and

@@ -1,4 +1,4 @@
-"""The demo: collects and partial refunds through `once`, under faults, judged by the provider's books.
+"""A payment demo that injects faults into `once` handlers and reconciles the ledger with the provider's records.
 
 `run_demo` is the only entry point. It leaves no process running, and its exit code is the verdict.
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import holdfast_ledger  # noqa: F401 - a missing extra shows itself when this package is imported, not in the middle of a run
+import holdfast_ledger  # noqa: F401 - fail at import, not during a run, if the extra is missing
 
 if TYPE_CHECKING:
     from pathlib import Path

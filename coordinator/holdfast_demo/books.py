@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Books(Protocol):
-    """What the workers write and the reconciliation reads."""
+    """The merchant's payment records, which workers write and the reconciliation reads."""
 
     def is_captured(self, payment: str) -> bool:
         """Return whether the payment's charge is booked."""
@@ -47,11 +47,13 @@ class FencedBooks:
         self._ledger = Ledger(path, on_refused=on_refused)
 
     def is_captured(self, payment: str) -> bool:
+        """Return whether the ledger has a capture of the payment."""
         return self._ledger.payment(payment) is not None
 
     def book(
         self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
+        """Call `before_write`, then book a charge or refund under the grant's fence."""
         refund = partial(self._ledger.refund, refund_id=row.refund_id)
         record = self._ledger.capture if row.action == "collect" else refund
         before_write()
@@ -65,6 +67,7 @@ class FencedBooks:
         )
 
     def movements(self) -> list[Message]:
+        """Return every charge and refund in the ledger."""
         return [
             Message(
                 payment,
@@ -84,6 +87,7 @@ class FencedBooks:
         ]
 
     def is_balanced(self) -> bool:
+        """Return whether the ledger's debits equal its credits."""
         try:
             self._ledger.check_balanced()
         except Unbalanced:
@@ -91,11 +95,12 @@ class FencedBooks:
         return True
 
     def close(self) -> None:
+        """Close the ledger's database connections."""
         self._ledger.close()
 
 
 class NaiveBooks:
-    """Books that check for a row and then insert it, protected by the lock alone. They are here to fail.
+    """Deliberately unsafe payment records that check and then insert, without a fence.
 
     time 0  worker A finds no row, and stalls before its insert
     time 1  A's lease ends; worker B finds no row, and inserts it
@@ -110,16 +115,19 @@ class NaiveBooks:
         self._execute("CREATE INDEX IF NOT EXISTS by_payment ON bookings (payment)")
 
     def is_captured(self, payment: str) -> bool:
+        """Return whether the table has a charge for the payment."""
         return any(row.action == "collect" for row in self._rows_of(payment))
 
     def book(
         self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
+        """Insert a charge or refund unless it is already present, ignoring the fence."""
         if row not in self._rows_of(row.payment):
             before_write()
             self._execute("INSERT INTO bookings VALUES (?, ?, ?, ?, ?, ?)", *astuple(row))
 
     def movements(self) -> list[Message]:
+        """Return every charge and refund in the table."""
         return self._execute("SELECT * FROM bookings")
 
     def is_balanced(self) -> bool:

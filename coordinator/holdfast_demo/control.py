@@ -1,4 +1,4 @@
-"""The control of `--without-once`: handlers built from `lock` and `complete`. They charge twice; do not copy them.
+"""Deliberately unsafe handlers for `--without-once`, built from `lock` and `complete`; they can charge twice.
 
 They have a lock, a done record, a stable idempotency key and a fenced ledger, but no record of the attempt:
 

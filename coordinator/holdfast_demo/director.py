@@ -37,22 +37,22 @@ if TYPE_CHECKING:
     from holdfast_coordinator.local_cluster import LocalCluster
 
 TTL_SECONDS: Final = 3.0
-"""The workers' lease: short, so that nobody watches a frozen worker for long; longer than an election on a busy machine."""
+"""The workers' lease: short enough to keep the demo quick, and longer than an election on a busy machine."""
 
 VISIBILITY_SECONDS: Final = 4.5
-"""When the queue delivers a message again: after the lease, so that the next worker finds the key free."""
+"""The queue's visibility timeout; longer than the lease, so that a redelivered message finds its key free."""
 
 WATCHED_TIMES: Final = 5
-"""Both are so much longer for people who watch the console, and have to find the frozen worker there."""
+"""Factor on the lease and the visibility timeout with `--ui`, which leaves time to find the frozen worker."""
 
 WATCHED_WORK_TIMES: Final = 8
-"""And the work, so that it still goes on when the frozen worker writes."""
+"""Factor on the provider's latency with `--ui`, so that work is still running when the frozen worker resumes."""
 
 RETRY_DELAY_SECONDS: Final = 0.3
 """How long a message waits after a failed delivery."""
 
 LOOKUP_FAILURES_MAX: Final = 3
-"""After so many failed lookups, the messages of an order are dead-lettered. The order stays in doubt."""
+"""Failed provider lookups after which an order's messages are dead-lettered and the order stays in doubt."""
 
 WORK_SECONDS: Final = 6.0
 PROVIDER_SECONDS_MAX: Final = 0.15
@@ -72,18 +72,18 @@ OBSERVE_SECONDS: Final = 0.25
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 
 STALL_SECONDS_MAX: Final = 60.0
-"""A minute in which nothing happens means that something is broken; the demo says so instead of hanging."""
+"""Time without a settled message after which the demo fails instead of hanging."""
 
 WORKER_DEATHS_MAX: Final = 10
-"""Workers that die by themselves are started again, but not for ever."""
+"""Maximum unexpected worker exits before the demo stops restarting workers and fails."""
 
 
 class DemoError(Exception):
-    """The demo cannot continue; `str()` says why."""
+    """An error that prevents the demo from continuing."""
 
 
 def _first_of(faults: BaseExceptionGroup[Exception]) -> str:
-    """Return the text of the first error: tasks wrap what happens in tasks of theirs."""
+    """Return the message of the first exception in a nested exception group."""
     first: BaseException = faults
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
@@ -92,7 +92,7 @@ def _first_of(faults: BaseExceptionGroup[Exception]) -> str:
 
 @dataclass(frozen=True)
 class Plan:
-    """What is to be shown, and with what randomness."""
+    """The messages, options and random seed of a demo run."""
 
     messages: Sequence[Message]
     workers: int
@@ -103,16 +103,18 @@ class Plan:
 
     @property
     def times(self) -> int:
+        """The factor by which leases and timeouts are stretched for `--ui`."""
         return WATCHED_TIMES if self.is_watched else 1
 
     @property
     def provider_seconds(self) -> float:
+        """The simulated latency of the payment provider."""
         seconds = min(PROVIDER_SECONDS_MAX, WORK_SECONDS * self.workers / len(self.messages))
         return seconds * WATCHED_WORK_TIMES if self.is_watched else seconds
 
 
 class Director:
-    """Runs one demo on a cluster that is ready. `scene` is what others may look at meanwhile."""
+    """The orchestrator of one demo run, which drives the workers, injects faults and records progress."""
 
     def __init__(
         self,
@@ -120,18 +122,18 @@ class Director:
         cluster: LocalCluster,
         books_path: Path,
         provider_url: str,
-        changed: Callable[[Scene], None],
+        on_change: Callable[[Scene], None],
     ) -> None:
-        """`changed(scene)` is called now and then, for a view."""
+        """Prepare a run on a ready cluster; `on_change` is called periodically to refresh the display."""
         self._plan = plan
         self._cluster = cluster
         self._books_path = books_path
         self._provider_url = provider_url
-        self._changed = changed
+        self._changed = on_change
         self._queue = MessageQueue(
             plan.messages, visibility_seconds=VISIBILITY_SECONDS * plan.times
         )
-        self._rng = random.Random(plan.seed)  # noqa: S311 - when accidents happen, no secret  # nosec B311
+        self._rng = random.Random(plan.seed)  # noqa: S311 - fault timing, not a secret  # nosec B311
         orders = {each.order for each in plan.messages if each.customer not in TEST_CUSTOMERS}
         counts = Counter(order.action for order in orders)
         steps = BODY_STEPS if plan.without_once else BODY_STEPS + RECOVERY_STEPS
@@ -156,7 +158,7 @@ class Director:
         )
 
     async def run(self) -> None:
-        """Show everything. Returns when every message is settled and both accidents are over. Raises `DemoError`."""
+        """Run until every message is settled and the leader kill and the worker freeze are over, or raise `DemoError`."""
         self._last_progress = self._now()
         failure = None
         try:
@@ -185,7 +187,7 @@ class Director:
     # -- the workers -----------------------------------------------------------------------------------------------------
 
     async def _employ(self, name: str) -> None:
-        """Keep one worker at work until the end. One that dies is replaced, and what it had is delivered again."""
+        """Run one worker until the demo ends, restarting it and redelivering its messages if it dies."""
         while not self._ended:
             settings = link.WorkerSettings(
                 worker=name,
@@ -240,7 +242,7 @@ class Director:
             try:
                 await asyncio.wait_for(changed.wait(), None if at is None else max(0.0, at - now))
             except TimeoutError:
-                continue  # the moment has come at which a message is ready again
+                continue  # a delayed or expired message is now ready
         return None
 
     def _settle(self, name: str, report: Report) -> None:
@@ -287,21 +289,19 @@ class Director:
         self.scene.workers_died += 1
         frozen = self.scene.frozen
         if frozen is not None and frozen.worker == name and frozen.late_write is None:
-            frozen.late_write = (
-                "died"  # there will be none, which breaks a promise and hangs nothing
-            )
+            frozen.late_write = "died"  # fails the stale-write check instead of hanging
         self.scene.tell(f"{name}: died; {returned} message(s) delivered again; started again")
         if self.scene.workers_died > WORKER_DEATHS_MAX:
             raise DemoError(f"the workers keep dying; the last was {name}: see {name}.log")
 
-    # -- the accidents ---------------------------------------------------------------------------------------------------
+    # -- fault injection -------------------------------------------------------------------------------------------------
 
     async def _serve_gate(self, worker: WorkerProcess) -> None:
         """Decide at each step of a worker's handler whether it continues, fails or is frozen."""
         try:
             while True:
                 waiting = await worker.next_at_gate()
-                # None: the handler lost its lock and has reported, but its thread still asks.
+                # None: the handler lost its lock and has reported, but its thread still reaches the gate.
                 delivery = self._deliveries.get(waiting["delivery"])
                 step = Step(waiting["step"])
                 if delivery is None:
@@ -317,7 +317,7 @@ class Director:
     async def _inject(self, worker: WorkerProcess, delivery: Delivery, step: Step) -> None:
         order, frozen = delivery.message.order, self.scene.frozen
         fault = None
-        if frozen is None or frozen.delivery != delivery.number:  # that one must live to report
+        if frozen is None or frozen.delivery != delivery.number:  # the frozen worker must survive
             fault = self._schedule.take(order.action, step, len(self._done[order.action]))
         await worker.open_gate(fault)
         if fault is None:
@@ -329,7 +329,7 @@ class Director:
             await worker.terminate()
 
     async def _pass_write(self, worker: WorkerProcess, delivery: Delivery) -> None:
-        """Let every ledger write pass but one, which is the first write of its payment."""
+        """Allow a ledger write, or freeze the worker if this is the write chosen for the freeze."""
         order = delivery.message.order
         if self.scene.frozen is None and order.action == "collect":
             self._written.add(order)
@@ -354,9 +354,7 @@ class Director:
             console = f"{self._cluster.url(self._cluster.names[0])}/ui/"
             self.scene.tell(f"see its lock: {console}#/lock/{quote(key, safe='')}")
         await self._frozen_passed.wait()
-        await (
-            worker.open_gate()
-        )  # the word waits in the socket: nothing runs over there before the next line
+        await worker.open_gate()  # buffered in the socket until the worker resumes
         worker.wake()
         line.state = "working"
         self.scene.tell(f"{worker.name}: woken up (SIGCONT), in the middle of its write")
@@ -394,7 +392,7 @@ class Director:
             frozen.late_write = "stale" if report.stale else "failed"
 
     def _is_leader_to_be_killed(self) -> bool:
-        """People who watch see one accident after the other."""
+        """Return whether the leader kill is due; with `--ui` it waits for the frozen worker's late write."""
         frozen = self.scene.frozen
         is_written = frozen is not None and frozen.late_write is not None
         may_be_killed = is_written or self._queue.is_done or not self._plan.is_watched
@@ -423,10 +421,10 @@ class Director:
         self.scene.leader_back = True
         self.scene.tell(f"{leader}: started again, and ready")
 
-    # -- looking on ------------------------------------------------------------------------------------------------------
+    # -- monitoring ------------------------------------------------------------------------------------------------------
 
     async def _observe(self) -> None:
-        """Ask every node how it is, feed the view, and notice a standstill."""
+        """Poll the status of all nodes, refresh the display, and fail if the demo stalls."""
         async with holdfast.connect(
             self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS
         ) as client:
@@ -453,12 +451,12 @@ class Director:
             line.state = "no answer"
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that only the queue's changes can make true."""
+        """Wait until `condition` holds, checking it after each change of the queue."""
         while not condition():
             await self._queue_changed.wait()
 
     def _signal(self) -> None:
-        """Wake up everybody who waits for a change of the queue."""
+        """Wake all tasks that wait for a change of the queue."""
         changed, self._queue_changed = self._queue_changed, asyncio.Event()
         changed.set()
 

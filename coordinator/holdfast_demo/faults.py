@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 LAST_DUE_SHARE: Final = 0.5
-"""Every fault is due when this share of the orders is done. The other orders give it the chance to strike."""
+"""Fraction of the orders by which every fault is due, leaving the remaining orders to trigger it."""
 
 
 class Step(StrEnum):
@@ -25,7 +25,7 @@ class Step(StrEnum):
     AFTER_RECOVERY_WRITE = "in recover, after the ledger write"
     BEFORE_ACK = "before acknowledging the message"
     IN_WRITE = "in the ledger write"
-    """In the writing thread, which cannot be cancelled. Only the freeze happens here."""
+    """The step inside the ledger write's thread, which cannot be cancelled; only the freeze is injected here."""
 
 
 BODY_STEPS: Final = (Step.BEFORE_PROVIDER, Step.AFTER_PROVIDER, Step.AFTER_WRITE, Step.BEFORE_ACK)

@@ -21,12 +21,12 @@ Gate: TypeAlias = Callable[[int, Step], Fault | None]
 
 
 class InjectedError(Exception):
-    """Stands for a bug in the handler or in a library that it calls."""
+    """An injected exception that simulates a bug in a handler or in a library that it calls."""
 
 
 @dataclass
 class Trace:
-    """What the handler did for one delivery."""
+    """The steps that a handler reached for one delivery, and its ledger write."""
 
     delivery: int = 0
     steps: set[Step] = field(default_factory=set)

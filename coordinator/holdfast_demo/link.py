@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     import socket
 
 LINE_BYTES_MAX: Final = 16 * 1024
-"""A message of at most 8 KiB, escaped, with a little around it."""
+"""Maximum line length between director and worker: an escaped 8 KiB message plus its envelope."""
 
 
 @dataclass(frozen=True)
 class WorkerSettings:
-    """The settings of a worker process. Seconds are floats."""
+    """The settings that the director sends to a new worker process."""
 
     worker: str
     endpoints: str
@@ -70,25 +70,25 @@ class Report:
 
 
 class LinkClosed(Exception):
-    """The other process has ended."""
+    """The connection between director and worker closed, because the other process exited."""
 
 
 async def receive(reader: asyncio.StreamReader) -> dict[str, Any]:
-    """Return the next object. Raises `LinkClosed`."""
+    """Read the next JSON object from the other process, or raise `LinkClosed`."""
     try:
         line = await reader.readline()
     except (ConnectionError, ValueError) as error:
         raise LinkClosed(str(error)) from None
     if not line.endswith(b"\n"):
-        raise LinkClosed("the stream has ended")
+        raise LinkClosed("the other demo process closed the connection")
     answer = json.loads(line)
     if not isinstance(answer, dict):
-        raise LinkClosed("not an object")
+        raise LinkClosed("the other demo process sent JSON that is not an object")
     return answer
 
 
 async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | Report) -> None:
-    """Send one object. Raises `LinkClosed`."""
+    """Send one JSON object to the other process, or raise `LinkClosed`."""
     try:
         writer.write(msgspec.json.encode(body) + b"\n")
         await writer.drain()
@@ -97,7 +97,7 @@ async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | Report) -> N
 
 
 class GateClient:
-    """The worker's end of the gate."""
+    """The worker's blocking connection for asking the director which fault to inject at each step."""
 
     def __init__(self, gate: socket.socket) -> None:
         self._socket = gate
@@ -113,5 +113,5 @@ class GateClient:
         except ConnectionError as error:
             raise LinkClosed(str(error)) from None
         if not answer:
-            raise LinkClosed("the stream has ended")
+            raise LinkClosed("the demo director closed the connection")
         return msgspec.json.decode(answer, type=dict[str, Fault | None])["fault"]

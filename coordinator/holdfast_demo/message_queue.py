@@ -1,8 +1,8 @@
-"""An at-least-once queue, like every real one: a message that is not acknowledged in time is delivered again.
+"""An in-memory at-least-once queue that redelivers messages that are not acknowledged in time.
 
-The rule: a message is ready, delayed, leased, or settled, and only an ack or a rejection of its CURRENT delivery settles it. So a
-message is never lost, but two workers may process it; the lock and the fence are for that case. Time is passed in as `now`
-(seconds of any clock that only rises). This module knows neither processes nor locks.
+A message is ready, delayed, leased or settled. Only an ack or a rejection of its current delivery settles it. No message is
+lost, but two workers may process the same one; the lock and the fence handle that case. `now` is in seconds of any
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Delivery:
-    """One handing-out of a message. `attempt` counts from 1."""
+    """One delivery of a message to a worker; `attempt` counts from 1."""
 
     number: int
     index: int
@@ -36,10 +36,10 @@ class _Lease:
 
 
 class MessageQueue:
-    """The queue over a fixed sequence of messages (so it is bounded by it)."""
+    """An at-least-once queue over a fixed sequence of messages."""
 
     def __init__(self, messages: Sequence[Message], *, visibility_seconds: float) -> None:
-        """`visibility_seconds`: how long a delivery is hidden from the other workers."""
+        """Queue all messages; a delivered one is hidden from other workers for `visibility_seconds`."""
         self._messages = messages
         self._visibility_seconds = visibility_seconds
         self._ready = deque(range(len(self._messages)))
@@ -51,12 +51,13 @@ class MessageQueue:
         self._open_orders = Counter(message.order for message in self._messages)
         self.settled = 0
         self.redelivered = 0
-        """Deliveries that were not the first of their message."""
+        """The number of redeliveries so far."""
         self.rejected: dict[int, str] = {}
-        """Messages that were given up, by index, and why."""
+        """The reason for each dead-lettered message, by message index."""
 
     @property
     def is_done(self) -> bool:
+        """Whether every message has been acknowledged or rejected."""
         return self.settled == len(self._messages)
 
     def take(self, worker: str, now: float) -> Delivery | None:
@@ -74,11 +75,11 @@ class MessageQueue:
         return delivery
 
     def ack(self, number: int, now: float) -> bool:
-        """Settle the message of a delivery. False: that delivery had ended, and the message is (or was) another's."""
+        """Acknowledge a delivery; return False if it had already expired or ended."""
         return self._settle(number, now)
 
     def reject(self, number: int, now: float, reason: str) -> bool:
-        """Give up the message of a delivery for good."""
+        """Dead-letter the message of a delivery; return False if the delivery had already ended."""
         lease = self._leases.get(number)
         if not self._settle(number, now) or lease is None:
             return False
@@ -86,7 +87,7 @@ class MessageQueue:
         return True
 
     def nack(self, number: int, now: float, delay_seconds: float) -> bool:
-        """Give a message back, to be delivered again after a while. False: that delivery had ended."""
+        """Requeue a delivery's message after a delay; return False if the delivery had already ended."""
         self._advance(now)
         lease = self._leases.pop(number, None)
         if lease is None:
@@ -95,14 +96,14 @@ class MessageQueue:
         return True
 
     def worker_gone(self, worker: str, now: float) -> int:
-        """Make what a dead worker had ready again, at once. Return how many messages that was."""
+        """Requeue all messages of a dead worker immediately, and return their number."""
         numbers = [number for number, lease in self._leases.items() if lease.worker == worker]
         for number in numbers:
             self.nack(number, now, 0.0)
         return len(numbers)
 
     def next_change_at(self) -> float | None:
-        """The time at which a message may become ready by itself; None: only a call can change anything."""
+        """Return when the next delay or visibility timeout expires, or None if there is none."""
         times = [lease.expires_at for lease in self._leases.values()]
         if self._delayed:
             times.append(self._delayed[0][0])
@@ -113,7 +114,7 @@ class MessageQueue:
         return self._open_orders[order]
 
     def has_work_besides(self, lock_key: str | None) -> bool:
-        """Is there an unsettled message under another key than this one?"""
+        """Return whether any unsettled message has a lock key other than `lock_key`."""
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 
     def _settle(self, number: int, now: float) -> bool:
@@ -127,7 +128,7 @@ class MessageQueue:
         return True
 
     def _advance(self, now: float) -> None:
-        """Make ready what is due. A message that has been out before goes to the front: it has waited longest."""
+        """Move messages whose delay or visibility timeout has expired to the front of the queue."""
         for number, lease in list(self._leases.items()):
             if lease.expires_at <= now:
                 del self._leases[number]

@@ -1,9 +1,8 @@
-"""Stores many messages in little memory, and checks that they agree with each other.
+"""Compact storage of payment messages, and detection of messages that contradict each other.
 
-Rule: two messages about one payment must have the same customer and currency, and the same amount for each action and refund id.
-Then they are deliveries of one order.
-Otherwise one of them has the id of another payment, and treating it as a duplicate would lose money.
-`messages` has already brought them into one spelling, and they are never changed.
+Two messages about one payment must have the same customer and currency, and the same amount for each action and refund id.
+Otherwise one of them carries the wrong payment id, and treating it as a duplicate would lose money. Messages arrive
+normalized and are never modified.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, overload
 
 CONFLICTS_KEPT_MAX: Final = 3
-"""So many are told; all are counted."""
+"""Maximum conflicts reported in detail; the rest are only counted."""
 
 _GROUPS: Final = 4
-"""Payments are compared in so many groups, one after the other: a table of all of them would need as much memory as they do."""
+"""Number of passes of the conflict check; indexing all payments at once would double the memory use."""
 
 _BETWEEN: Final = "\0"
 
@@ -71,23 +70,24 @@ class Message:
 
     @property
     def terms(self) -> str:
+        """The amount, currency and customer, formatted for an error message."""
         return f"{self.amount} {self.currency} of customer {self.customer!r}"
 
 
 class Messages(Sequence[Message]):
-    """Messages in their order, each kept as some 50 bytes and made when it is asked for."""
+    """A sequence of payment messages, packed into about 50 bytes each and decoded on access."""
 
     def __init__(self) -> None:
         self._bytes = bytearray()
         self._ends = array("Q", (0,))
 
     def add(self, written: str) -> None:
-        """One more, as `joined` gives it."""
+        """Append a message in the format of `pack_message`."""
         self._bytes += written.encode()
         self._ends.append(len(self._bytes))
 
     def are_equal(self, first: int, second: int) -> bool:
-        """Whether two messages say the same; by far faster than to make both."""
+        """Return whether the messages at two indexes are equal, without decoding them."""
         ends, written = self._ends, self._bytes
         return written[ends[first] : ends[first + 1]] == written[ends[second] : ends[second + 1]]
 
@@ -110,27 +110,27 @@ class Messages(Sequence[Message]):
         return map(self.__getitem__, range(len(self)))
 
     def __eq__(self, other: object) -> bool:
-        """To any sequence of the same messages."""
+        """Compare element by element with any sequence of messages."""
         if isinstance(other, Messages):
             return self._bytes == other._bytes and self._ends == other._ends
         if not isinstance(other, Sequence):
             return NotImplemented
         return len(self) == len(other) and all(map(Message.__eq__, self, other))
 
-    __hash__ = None  # type: ignore[assignment]  # it grows
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
         return f"<{len(self)} messages>"
 
 
 def joined(payment: str, customer: str, action: str, amount: int | str, currency: str) -> str:
-    """A message as `Messages.add` takes it. No part has a zero byte."""
+    """Join the fields of a message with NUL characters, which no field may contain."""
     return f"{payment}\0{customer}\0{action}\0{amount}\0{currency}"
 
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """Two messages, by their place, that cannot both be right, and why."""
+    """The indexes of two contradictory messages, and the reason."""
 
     first: int
     second: int
@@ -138,7 +138,7 @@ class Conflict:
 
 
 def conflicts(messages: Messages, looks: array[int]) -> tuple[list[Conflict], int]:
-    """The first pairs that cannot both be right, and the number of all. `looks`: `look` of each payment."""
+    """Return the first contradictory message pairs and their total count, given each message's payment id hash."""
     found: list[Conflict] = []
     count = 0
     for group in range(_GROUPS):
@@ -165,19 +165,19 @@ def conflicts(messages: Messages, looks: array[int]) -> tuple[list[Conflict], in
 
 
 def look(payment: str) -> int:
-    """The same for ids that differ in capitals or leading zeros only."""
+    """Hash a payment id, ignoring case and leading zeros."""
     return hash(payment.casefold().lstrip("0"))
 
 
 def _reason(first: Message, second: Message) -> str | None:
     if first.payment == second.payment:
         if first.customer != second.customer or first.currency != second.currency:
-            return "one payment has one customer and one currency"
+            return "all messages of a payment must have the same customer and currency"
         if first.order != second.order or first.amount == second.amount:
             return None
         if second.action == "refund":
             return "refunds of different amounts need different values of refund_id"
-        return "one payment has one collect with one amount"
+        return "all collect messages of a payment must have the same amount"
     if first.payment.casefold().lstrip("0") != second.payment.casefold().lstrip("0"):
         return None  # two ids with one hash
     same = (first.customer, first.action, first.amount, first.currency) == (

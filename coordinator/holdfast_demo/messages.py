@@ -1,10 +1,10 @@
-"""The payment messages of a file: what each record means, and whether the file as a whole can be right.
+"""Reading and validation of the demo's payment message file.
 
-The rule: a malformed record is reported with its line, skipped, and counted. If the whole file is in doubt, a `MessagesError` has
-the line, the value and what to do: amounts that are not in minor units, ids that a spreadsheet has changed, two messages that
-contradict each other. A message has `payment_id`, `customer`, `action` (collect or refund), `amount` (an integer of minor units)
-and `currency`. An optional `refund_id` distinguishes the refunds of one payment. Other columns are ignored.
-`tables` reads the formats; nothing here knows locks or ledgers.
+A message has `payment_id`, `customer`, `action` (collect or refund), `amount` (an integer in minor units) and `currency`.
+An optional `refund_id` distinguishes the refunds of one payment. Other columns are ignored.
+
+A malformed record is reported and skipped. Problems that discredit the whole file raise `MessagesError`: amounts in major
+units, ids altered by a spreadsheet, and contradictory messages. `tables` parses the file formats.
 """
 
 from __future__ import annotations
@@ -30,48 +30,48 @@ FIELDS: Final = ("payment_id", "customer", "action", "amount", "currency")
 ACTIONS: Final = ("collect", "refund")
 
 MESSAGES_MAX: Final = 1_000_000
-"""They are kept in memory, and a million of them are worked on for an hour."""
+"""Maximum messages per file; all stay in memory, and a million take an hour to process."""
 
 MALFORMED_KEPT_MAX: Final = 20
-"""So many malformed lines are shown; all are counted."""
+"""Maximum malformed lines reported in detail; the rest are only counted."""
 
 NAME_BYTES_MAX: Final = 256
-"""Of a payment id; the ledger's limit."""
+"""Maximum size of a payment id, as in the ledger."""
 
 CUSTOMER_BYTES_MAX: Final = 200
-"""Of a customer: with what stands around it in `lock_key`, within the 512 bytes of a key, and within the ledger's limit."""
+"""Maximum size of a customer id, which must fit both the ledger and a 512-byte lock key."""
 
 REFUND_ID_BYTES_MAX: Final = 200
-"""Together with a payment id, a refund id must fit the 512 bytes of a key."""
+"""Maximum size of a refund id, which must fit a 512-byte lock key together with its payment id."""
 
 AMOUNT_MINOR_MAX: Final = 10**12
-"""The ledger's limit."""
+"""Maximum amount in minor units, as in the ledger."""
 
 _PROGRESS_LINES: Final = 1 << 15
-"""How often the progress is reported: several times a second."""
+"""Lines between progress reports, which gives several reports per second."""
 
 _PLAIN: Final = re.compile(
     r"[A-Za-z0-9][A-Za-z0-9_./:@-]{0,199}\0[A-Za-z0-9][A-Za-z0-9_./:@-]{0,199}\0(?:collect|refund)\0[1-9][0-9]{0,11}\0[A-Z]{3}"
 )
-"""A message that is right as it stands, joined. Whatever else there is, is looked at part by part."""
+"""Matches a packed message that is already valid and normalized; others are checked field by field."""
 
 _DIGITS: Final = re.compile(r"[0-9]{1,15}")
 _MAJOR: Final = re.compile(
     r"[^\w.,]{0,3}(?:[A-Za-z]{1,3})?\s*[-+]?[0-9][0-9.,'\s]*(?:[Ee]\+?[0-9]+)?[^\w.,]{0,3}(?:[A-Za-z]{1,3})?"
 )
-"""A number that is no plain integer: 19.99, 1.999,00, 29 EUR, 5E+05."""
+"""Matches an amount that is not a plain integer: 19.99, 1.999,00, 29 EUR, 5E+05."""
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _FORMULA_TEXT: Final = re.compile(r'="(.*)"')
-"""How a spreadsheet marks a cell of digits as text."""
+"""Matches the `="123"` notation with which spreadsheets mark digits as text."""
 
 
 class MessagesError(Exception):
-    """The file cannot be used at all; `str()` is a sentence for the user."""
+    """The message file is unusable as a whole."""
 
 
 @dataclass(frozen=True)
 class Malformed:
-    """A line that is no message. `line` counts from 1."""
+    """The one-based number of an invalid line, and the reason why it was skipped."""
 
     line: int
     reason: str
@@ -79,7 +79,7 @@ class Malformed:
 
 @dataclass(frozen=True)
 class Intake:
-    """What a file had: the messages in their order, the first malformed lines, and the number of all malformed ones."""
+    """The valid messages of a file, its first malformed lines, and the count of all malformed lines."""
 
     messages: Sequence[Message]
     malformed: tuple[Malformed, ...]
@@ -87,10 +87,12 @@ class Intake:
 
 
 def read_messages(path: Path, progress: Callable[[float], None] | None = None) -> Intake:
-    """Read and judge a file of messages: JSON Lines, a JSON array, or CSV with a header. `progress` is called with the share that
-    has been read.
+    """Read and validate payment messages from JSON Lines, a JSON array, or CSV with a header.
 
-    Raises `MessagesError` if it cannot be read, holds more than `MESSAGES_MAX` messages, or cannot be what its owner meant.
+    `progress` is called with the fraction of the file that has been read.
+
+    Raises:
+        MessagesError: The file is unreadable, has more than `MESSAGES_MAX` messages, or contains corrupted data.
     """
     try:
         with tables.opened(path, FIELDS, optional="refund_id") as table:
@@ -107,15 +109,15 @@ def read_messages(path: Path, progress: Callable[[float], None] | None = None) -
 
 
 class _TooMany(Exception):
-    """There is no use in reading on."""
+    """The file has more than `MESSAGES_MAX` messages."""
 
 
 class _Doubt(Exception):
-    """The whole file is in doubt, not this line alone."""
+    """A value suggests that the whole file is corrupted, so skipping its line is not enough."""
 
 
 class _Judge:
-    """One file, read once."""
+    """A single-use validator of the records of one message file."""
 
     def __init__(self, table: tables.Table, progress: Callable[[float], None] | None) -> None:
         self._table = table
@@ -128,7 +130,7 @@ class _Judge:
         self._malformed_count = 0
 
     def judged(self) -> Intake:
-        """Raises `_Doubt`, `_TooMany` and `tables.Refused`."""
+        """Read all records, check them against each other, and return the valid messages."""
         self._read()
         for ids in self._ids.values():
             if (doubt := ids.doubt()) is not None:
@@ -137,7 +139,7 @@ class _Judge:
         return Intake(self._messages, tuple(self._malformed), self._malformed_count)
 
     def _read(self) -> None:
-        # A million lines go through here: what is plain is taken with one look.
+        # Hot loop for up to a million lines: one regular expression accepts an already normalized record.
         is_typed, is_plain = self._table.is_typed, _PLAIN.fullmatch
         see_payment, see_customer = self._ids["payment_id"].see, self._ids["customer"].see
         add, add_line, add_look = self._messages.add, self._lines.append, self._looks.append
@@ -177,7 +179,10 @@ class _Judge:
             self._malformed.append(Malformed(line, reason))
 
     def _looked_at(self, line: int, cells: Sequence[object]) -> tuple[str, str, str]:
-        """Payment, customer, and the message as it is kept. Raises ValueError that names the field, and `_Doubt`."""
+        """Validate a record field by field, and return its payment id, customer and packed message.
+
+        Raises `ValueError` for an invalid field, and `_SuspectFile` if the whole file seems corrupted.
+        """
         is_typed = self._table.is_typed
         *seen, refund_id = [_seen(cell, is_typed=is_typed) for cell in cells]
         for name, cell in zip(FIELDS, seen, strict=True):
@@ -218,7 +223,7 @@ class _Judge:
 
 
 def _seen(cell: object, *, is_typed: bool) -> object:
-    """A value as a reader of the file sees it."""
+    """Normalize a cell to its visible text, removing invisible padding and spreadsheet text markers."""
     if not isinstance(cell, str):
         return cell
     seen = spelling.as_seen(cell)
@@ -227,12 +232,12 @@ def _seen(cell: object, *, is_typed: bool) -> object:
 
 
 def _half_width(cell: object) -> object:
-    """Letters and digits as a keyboard has them, and not in the full width of an Asian one."""
+    """Convert full-width letters and digits to their ASCII forms."""
     return unicodedata.normalize("NFKC", cell) if isinstance(cell, str) else cell
 
 
 def _amount(line: int, amount: object, *, is_typed: bool) -> int:
-    """In minor units. Raises ValueError, and `_Doubt` for what says that the file's amounts are in another unit."""
+    """Parse an amount in minor units; raise `_SuspectFile` if the file seems to use major units."""
     if isinstance(amount, str) and not is_typed and _DIGITS.fullmatch(amount):
         amount = int(amount)
     if isinstance(amount, str) and (how := retyped(amount)) is not None:
@@ -246,18 +251,18 @@ def _amount(line: int, amount: object, *, is_typed: bool) -> int:
         )
         raise _Doubt(detail)
     if isinstance(amount, bool) or not isinstance(amount, int):
-        raise ValueError("amount: an integer of minor units is needed, without quotation marks")  # noqa: TRY004 - every fault of a line is one kind of error
+        raise ValueError("amount: an integer of minor units is needed, without quotation marks")  # noqa: TRY004 - callers catch one error type
     if not 1 <= amount <= AMOUNT_MINOR_MAX:
         raise ValueError(f"amount: between 1 and {AMOUNT_MINOR_MAX} is needed")
     return amount
 
 
 def _name(line: int, field: str, value: object, bytes_max: int) -> str:
-    """An id as it is kept. Raises ValueError, and `_Doubt` for what says that a program has changed the file's ids."""
+    """Validate an id and return it as text; raise `_SuspectFile` if a program seems to have altered it."""
     if isinstance(value, float):
         value = str(value)
     if not isinstance(value, str):
-        raise ValueError(f"{field}: text is needed")  # noqa: TRY004 - every fault of a line is one kind of error
+        raise ValueError(f"{field}: text is needed")  # noqa: TRY004 - callers catch one error type
     if (how := retyped(value)) is not None:
         raise _Doubt(f"line {line}: {field} {value!r} {how}")
     if any("\udc80" <= character <= "\udcff" for character in value):

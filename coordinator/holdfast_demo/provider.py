@@ -16,10 +16,10 @@ KEY_SECONDS: Final = 0.2
 """How long an idempotency key is remembered. It is shorter than the queue's retry delay, as after a long outage."""
 
 TIMEOUT_EVERY: Final = 8
-"""One in so many charges, and one in so many refunds, is executed and never answered."""
+"""The provider executes every nth charge and every nth refund but drops the response."""
 
 TIMEOUTS_MAX: Final = 100
-"""Each timeout stalls a worker, so a large file gets no more than these."""
+"""Maximum dropped responses per run, because each one stalls a worker."""
 
 DECLINED_CUSTOMER: Final = "test-declined"
 """Like a test card: every charge of this customer is declined."""

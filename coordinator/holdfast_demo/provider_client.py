@@ -13,7 +13,7 @@ from holdfast_demo.provider import Declined as Declined
 from holdfast_demo.provider import LookupFailed, Statement
 
 STATEMENT_TIMEOUT_SECONDS: Final = 60.0
-"""Enough for the process to start on a busy machine, or to list a million movements."""
+"""Timeout for fetching the provider's statement: covers process startup, or listing a million movements."""
 
 
 class NoResponse(Exception):

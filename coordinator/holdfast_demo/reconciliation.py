@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Status(StrEnum):
-    """What became of an order. The value is shown to the user."""
+    """The reconciliation result of an order; the value is shown to the user."""
 
     ONCE = "happened once"
     DECLINED = "declined by the provider"
@@ -28,6 +28,7 @@ class Status(StrEnum):
 
     @property
     def is_violation(self) -> bool:
+        """Whether this result breaks the exactly-once guarantee."""
         return self in (Status.REPEATED, Status.MISMATCH, Status.LOST)
 
 
@@ -81,14 +82,17 @@ class Sum:
     amount: int = 0
 
     def add(self, entry: Message) -> None:
-        """Add one entry."""
+        """Add a charge or refund to the count and the amount."""
         self.count += 1
         self.amount += entry.amount
 
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """Both sets of books for one action and currency. `in_doubt` is what the provider has, the ledger lacks, and Holdfast lists."""
+    """The provider and ledger totals for one action and currency.
+
+    `in_doubt` sums the entries that the provider has, the ledger lacks, and Holdfast lists as in doubt.
+    """
 
     action: str
     currency: str
@@ -98,6 +102,7 @@ class Total:
 
     @property
     def unexplained(self) -> int:
+        """The provider's amount that is neither in the ledger nor listed as in doubt."""
         return self.provider.amount - self.ledger.amount - self.in_doubt.amount
 
 

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from holdfast_demo.summary import Summary
 
 LISTED_MAX: Final = 8
-"""Orders that one list names. `--json` has all of them."""
+"""Maximum orders printed per list of the report; `--json` includes all."""
 
 
 def show_summary(console: Console, summary: Summary) -> None:
-    """Print the report."""
+    """Print the final report of the demo."""
     sections: dict[str, Iterable[RenderableType]] = {
         "Faults": _faults(summary),
         "Books: amounts in minor units (number of entries)": [_books(summary)],

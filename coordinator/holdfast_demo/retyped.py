@@ -1,7 +1,7 @@
-"""Detects ids that a spreadsheet or a program has converted to numbers.
+"""Detection of ids that a spreadsheet or another program has corrupted by treating them as numbers.
 
-Rule: a single id may show it (`8.8E+15`), or all ids of a file together (`Ids`): some have lost leading zeros, or all digits
-after the fifteenth are zeros. An id that looks real is accepted. This module does not know files.
+Some damage shows in a single id (`8.8E+15`). Lost leading zeros and rounding after the fifteenth digit show only across a
+whole column. Plausible ids are accepted.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import re
 from typing import Final
 
 DIGITS_KEPT: Final = 15
-"""A spreadsheet's number has so many; the rest becomes zeros."""
+"""Significant digits that a spreadsheet keeps; it replaces the rest with zeros."""
 
 ROUNDED_IDS_MIN: Final = 3
-"""Of so many ids with 16 digits or more none ends in anything but zeros by chance once in a thousand files."""
+"""Minimum number of long ids that must all end in zeros to count as rounded; the chance is one in a thousand."""
 
 AS_TEXT: Final = "export the file again and import that column as text"
 
@@ -24,34 +24,34 @@ _FLOAT: Final = re.compile(r"[0-9]+[.,][0-9]+")
 
 
 def retyped(value: str) -> str | None:
-    """What has certainly happened to an id, and what to do: the end of a sentence that begins with it. None: nothing."""
+    """Return an error message suffix if a spreadsheet has evidently altered the id, otherwise None."""
     if _EXPONENT.fullmatch(value):
-        return f"is what a spreadsheet left of a long number, and other ids may look the same now; {AS_TEXT}"
+        return f"is a long number that a spreadsheet has rounded, so distinct ids may now be equal; {AS_TEXT}"
     if _ERROR.fullmatch(value):
-        return f"is a spreadsheet's mark for what it cannot show; {AS_TEXT}"
+        return f"is a spreadsheet error marker; {AS_TEXT}"
     if value[:1] == "'" and value[1:].isdecimal():
-        return "begins with the apostrophe by which a spreadsheet knows text; delete it everywhere"
+        return "begins with the apostrophe that spreadsheets use to mark text; delete it everywhere"
     return None
 
 
 class Ids:
-    """What the ids of one column that begin with a digit show together."""
+    """A detector of rounding and lost leading zeros across the numeric ids of one column."""
 
     def __init__(self, column: str) -> None:
         self._column = column
         self._first_of_length: dict[int, tuple[int, str]] = {}
         self._padded: set[int] = set()
-        """Lengths of those that begin with a zero."""
+        """The lengths of the ids that have a leading zero."""
         self._long = 0
         self._rounded: tuple[int, str] | None = None
         self._exact = False
-        """One of the long ones has all of its digits."""
+        """Whether any long id has a nonzero digit after the fifteenth."""
         self._whole_float: tuple[int, str] | None = None
         self._is_float = False
-        """Some ids have a number behind a point: then `7.0` is one of them, and no number."""
+        """Whether any id has a nonzero fraction, in which case `7.0` is a plausible id too."""
 
     def see(self, line: int, value: str) -> None:
-        """One more id."""
+        """Add an id to the statistics of the column."""
         if not value.isdecimal():
             if _WHOLE_FLOAT.fullmatch(value):
                 self._whole_float = self._whole_float or (line, value)
@@ -71,14 +71,14 @@ class Ids:
                 self._rounded = self._rounded or (line, value)
 
     def doubt(self) -> str | None:
-        """Why these ids cannot be what they were, with line, value and what to do. None: they can."""
+        """Return an error message if the column's ids appear corrupted, otherwise None."""
         if self._whole_float is not None and not self._is_float:
             line, value = self._whole_float
-            return f"line {line}: {self._column} {value!r} was taken for a number on its way; {AS_TEXT}"
+            return f"line {line}: {self._column} {value!r} was converted to a floating-point number; {AS_TEXT}"
         if self._rounded is not None and not self._exact and self._long >= ROUNDED_IDS_MIN:
             line, value = self._rounded
             return (
-                f"line {line}: {self._column} {value!r} ends in zeros, as all long ones here do: a spreadsheet keeps "
+                f"line {line}: {self._column} {value!r} ends in zeros, as all long ids in this file do: a spreadsheet keeps "
                 f"{DIGITS_KEPT} digits; {AS_TEXT}"
             )
         lengths = self._first_of_length

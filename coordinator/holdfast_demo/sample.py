@@ -1,6 +1,6 @@
 """The sample messages of the demo, and the small generator that wrote them.
 
-The rule: the committed file is exactly what `generate()` gives (a test compares them). To change the sample, change this file and
+The committed file is exactly what `generate()` gives (a test compares them). To change the sample, change this file and
 run `python -m holdfast_demo.sample > sample_messages.jsonl` in this folder.
 """
 

@@ -1,7 +1,6 @@
-"""The state of the demo: counters, the state of every node and worker, the last lines of the story.
+"""The state of a demo run: counters, the status of every node and worker, and the latest events.
 
-The rule: facts go in through methods, with `now` where time matters (seconds of the director's clock); the view and the summary
-only read. Nothing here acts.
+The director writes it; the display and the summary only read it. `now` is in seconds of the director's clock.
 """
 
 from __future__ import annotations
@@ -15,12 +14,14 @@ if TYPE_CHECKING:
     from holdfast_demo.message_store import Order
 
 STORY_LINES_KEPT: Final = 8
-"""What fits below the tables of the live view."""
+"""Number of recent events that fit below the tables of the live display."""
 
 
 class GrantGaps:
-    """The longest time without a grant, counted from the first one (before it the workers are still starting), and only while
-    there was work for which a lock could have been granted."""
+    """A tracker of the longest time without a lock grant while work was pending.
+
+    Measurement starts at the first grant, because the workers are still starting before it.
+    """
 
     def __init__(self) -> None:
         self.longest_seconds = 0.0
@@ -28,7 +29,7 @@ class GrantGaps:
         self._has_begun = False
 
     def work_is_there(self, there: bool, now: float) -> None:
-        """Begin to count when work appears, stop when there is none."""
+        """Start measuring when work is pending, and stop when there is none."""
         if not there:
             self._close(now)
             self._since = None
@@ -36,7 +37,7 @@ class GrantGaps:
             self._since = now
 
     def granted(self, now: float) -> None:
-        """A lock was granted."""
+        """Record a lock grant, which ends the current gap."""
         self._close(now)
         if self._since is not None or not self._has_begun:
             self._since = now
@@ -67,7 +68,7 @@ class WorkerLine:
 
 @dataclass
 class Frozen:
-    """The one write that was stopped at the gate, and what became of it."""
+    """The worker that was suspended during a ledger write, and the outcome of that write."""
 
     worker: str
     delivery: int
@@ -75,12 +76,12 @@ class Frozen:
     lock_key: str
     overtaken_by: str | None = None
     late_write: str | None = None
-    """`stale`, `captured` or `failed`, once the worker has been woken up; `died` if it never could be."""
+    """The outcome of the resumed write: `stale`, `captured`, `failed`, or `died` if the worker exited first."""
 
 
 @dataclass
 class Scene:
-    """Everything that the live view and the summary are drawn from."""
+    """The progress of a demo run, from which the live display and the summary are rendered."""
 
     nodes: dict[str, NodeLine]
     workers: dict[str, WorkerLine]
@@ -89,7 +90,7 @@ class Scene:
     captured: int = 0
     duplicates: int = 0
     already_done: int = 0
-    """Duplicates that the cluster answered from a done record, without a lock and without a look at the books."""
+    """The number of duplicates answered from a stored result, without a lock or a ledger lookup."""
     stale_writes: int = 0
     settled: int = 0
     redelivered: int = 0
@@ -105,9 +106,9 @@ class Scene:
     frozen: Frozen | None = None
     story: deque[str] = field(default_factory=lambda: deque(maxlen=STORY_LINES_KEPT))
     told: int = 0
-    """How many lines the story has had, so that a plain view knows which are new."""
+    """The total number of events logged, by which the plain display finds the new ones."""
 
     def tell(self, line: str) -> None:
-        """Add a line to the story."""
+        """Append a line to the demo's event log."""
         self.story.append(line)
         self.told += 1

@@ -1,7 +1,6 @@
-"""Prepares the demo (arguments, a temporary directory, signals, the cluster), and cleans up after it.
+"""Setup and cleanup of a demo run: arguments, temporary directory, signal handlers and cluster.
 
-The rule: Ctrl-C or SIGTERM at any moment cleans up as a success does. The directory is kept only after an error, and its name is
-printed.
+Ctrl-C and SIGTERM clean up like a successful run. The directory is kept, and its path printed, only after an error.
 """
 
 from __future__ import annotations
@@ -42,23 +41,23 @@ if TYPE_CHECKING:
     from holdfast_demo.books import Books
 
 WORKERS_MIN: Final = 2
-"""Another worker must overtake the frozen one."""
+"""Minimum number of workers: a second one must take over from the frozen one."""
 
 WORKERS_MAX: Final = 64
-"""Each is a Python process of some 50 MB."""
+"""Maximum number of workers; each is a Python process of about 50 MB."""
 
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class _Output(Console):
-    """Standard output. `unread` is called when nobody reads it any more, as in `holdfast demo | head`."""
+    """A console that calls `on_pipe_closed` when its reader exits, as in `holdfast demo | head`."""
 
     unread: Callable[[], object] = sys.exit
 
     def on_broken_pipe(self) -> None:
         with suppress(SystemExit):
-            super().on_broken_pipe()  # what is written from now on goes nowhere
+            super().on_broken_pipe()  # discards all further output
         self.unread()
 
 
@@ -79,7 +78,7 @@ def run(
     ui: bool = False,
     without_once: bool = False,
 ) -> int:
-    """See `holdfast_demo.run_demo`."""
+    """Validate the arguments of `run_demo`, run the demo, print its report and return the exit code."""
     out, err = _Output(), Console(stderr=True)
     if not WORKERS_MIN <= workers <= WORKERS_MAX:
         err.print(
@@ -115,7 +114,7 @@ def run(
         summary = asyncio.run(_run_until_signalled(plan, intake, directory, view, out))
     except (DemoError, LocalClusterError, NoResponse, holdfast.HoldfastError) as error:
         err.print(
-            f"the demo could not continue: {error}\nwhat the processes wrote is in {directory}",
+            f"the demo could not continue: {error}\nthe process logs are in {directory}",
             markup=False,
         )
         return 1
@@ -131,7 +130,7 @@ def run(
     if summary.ok or without_fence or without_once:
         shutil.rmtree(directory, ignore_errors=True)
     else:
-        err.print(f"what the processes wrote is in {directory}", markup=False, soft_wrap=True)
+        err.print(f"the process logs are in {directory}", markup=False, soft_wrap=True)
     return 0 if summary.ok else 1
 
 
@@ -145,13 +144,13 @@ def _closing_words(plan: Plan) -> str:
 
 
 async def _until_cancelled() -> None:
-    """The signal ends the watching, and not the demo, which is over."""
+    """Wait for Ctrl-C and suppress the cancellation, so that the finished demo still prints its report."""
     with suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
 
 
 def _read(messages: Path, err: Console) -> Intake:
-    """Read the messages; a person who waits for a long file sees how far it is."""
+    """Read the message file, showing progress on a terminal."""
 
     def tell(share: float) -> None:
         if err.is_terminal:
@@ -167,14 +166,14 @@ def _read(messages: Path, err: Console) -> Intake:
 async def _run_until_signalled(
     plan: Plan, intake: Intake, directory: Path, view: View, out: _Output
 ) -> Summary:
-    """Run the play in a task that a signal cancels once, so that a second Ctrl-C cannot stop the clearing away."""
+    """Run the demo in a task that only the first signal cancels, so that a second Ctrl-C cannot abort the cleanup."""
     loop = asyncio.get_running_loop()
     play = asyncio.ensure_future(_play(plan, intake, directory, view))
     received: list[int] = []
 
     def interrupt(number: int) -> None:
         if number == signal.SIGHUP:
-            out.quiet = True  # the terminal is closed: to write there is an error
+            out.quiet = True  # writing to a closed terminal would fail
         if not received:
             play.cancel()
         received.append(number)
@@ -217,7 +216,7 @@ async def _play(plan: Plan, intake: Intake, directory: Path, view: View) -> Summ
             in_doubt = await _list_keys_in_doubt(cluster.endpoints)
             if plan.is_watched:
                 view.say(
-                    "the cluster runs on for the console; Ctrl-C ends it and shows the figures"
+                    "the cluster keeps running for the console; Ctrl-C ends it and shows the report"
                 )
                 await _until_cancelled()
         findings = reconcile(plan.messages, statement, books.movements(), in_doubt)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Summary:
-    """A finished demo."""
+    """The results of a finished demo run."""
 
     scene: Scene
     findings: list[Finding]
@@ -26,15 +26,17 @@ class Summary:
 
     @property
     def violations(self) -> list[Finding]:
+        """The orders that were repeated, lost or booked incorrectly."""
         return [each for each in self.findings if each.status.is_violation]
 
     @property
     def in_doubt(self) -> list[Finding]:
+        """The orders whose outcome is still in doubt."""
         return [each for each in self.findings if each.status is Status.IN_DOUBT]
 
     @property
     def promises(self) -> dict[str, bool]:
-        """Each check, and whether it passed."""
+        """The pass or fail result of each demo check, keyed by its description."""
         scene, frozen = self.scene, self.scene.frozen
         agree = all(
             each.provider == each.ledger or each.status is Status.IN_DOUBT for each in self.findings
@@ -56,6 +58,7 @@ class Summary:
 
     @property
     def ok(self) -> bool:
+        """Whether every check of the demo passed."""
         return all(self.promises.values())
 
     def as_json(self) -> dict[str, Any]:

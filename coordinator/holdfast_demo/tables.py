@@ -1,8 +1,7 @@
-"""Records in a file, as people and their programs save them: JSON Lines, a JSON array, or CSV with a header, under any name.
+"""A reader of records from JSON Lines, a JSON array, or CSV with a header.
 
-Rule: the content determines the format: the byte-order mark, the first character, and the separator that gives a line with the
-names of all columns. An unclear file is `Refused`, with the line and what to do. An invalid record is reported with its line, and
-the others are read. This module knows the names of the columns, and not what they mean.
+The format is detected from the content: the byte-order mark, the first character, and the separator that yields all column
+names. An unrecognizable file raises `FileFormatError`. An invalid record is reported with its line, and reading continues.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 Cells: TypeAlias = "Sequence[object] | str"
-"""The values of one record in the order of the columns; None: there is none. A text: why the line is no record."""
+"""The values of one record in column order (None if missing), or an error message for an invalid line."""
 
 FILE_BYTES_MAX: Final = 512 * 1024 * 1024
-"""A million messages have some 100 MB."""
+"""Maximum size of a message file; a million messages take about 100 MB."""
 
 LINE_CHARS_MAX: Final = 8 * 1024
-"""Some short fields. A longer line is no record, and parsing it would only cost time."""
+"""Maximum line length; longer lines are rejected without parsing."""
 
 HEADER_LINES_MAX: Final = 20
-"""So many lines may stand above the header: a title, a date, an empty line."""
+"""Number of lines searched for the CSV header, which may follow a title, a date or blank lines."""
 
 _HEAD_BYTES: Final = 64 * 1024
 _PIECE_CHARS: Final = 1024 * 1024
@@ -57,14 +56,14 @@ _decode_json = msgspec.json.Decoder().decode
 
 
 class Refused(Exception):
-    """The file cannot be read as a whole. `str()` continues the sentence after its name: the line, why, and what to do."""
+    """The file as a whole cannot be parsed; the message is meant to follow the file name."""
 
     def __init__(self, detail: str, line: int | None = None) -> None:
         super().__init__(detail if line is None else f"line {line}: {detail}")
 
 
 class Table:
-    """An open file of records. `is_typed`: numbers are numbers, as JSON has them; else every value is text."""
+    """A reader of the records in an open file; `is_typed` is true for JSON, and false for CSV, where all values are text."""
 
     def __init__(self, file: BinaryIO, path: Path, columns: Sequence[str], optional: str) -> None:
         """Detect the format. The `optional` column is the last cell of each record. Raises `Refused`."""
@@ -95,7 +94,10 @@ class Table:
         return min(1.0, self._file.tell() / self._size)
 
     def has_more_lines_than(self, records: int) -> bool:
-        """Told at the speed of the disk, before `rows`. False for JSON that has more lines than records."""
+        """Return whether the file clearly has more than `records` records, by counting newlines before `rows` is called.
+
+        JSON whose records span several lines always gives False.
+        """
         if not self._is_by_line or self._size < records:
             return False
         self._file.seek(0)
@@ -106,7 +108,7 @@ class Table:
         return lines > records + HEADER_LINES_MAX
 
     def rows(self) -> Iterator[tuple[int, Cells]]:
-        """Every record with the number of its first line. Raises `Refused`."""
+        """Yield every record with the number of its first line, or raise `FileFormatError`."""
         try:
             if isinstance(self._header, _Header):
                 yield from self._csv_rows(self._header)
@@ -129,12 +131,12 @@ class Table:
                 continue
             try:
                 found = _decode_json(line)
-                # As many names as the object has members: none stands twice, and none is within another.
+                # As many keys in the text as in the object means no duplicate or nested keys.
                 if line.count('":') == len(found) and '" ' not in line and "\t" not in line:
                     yield number, self._with_optional(pick(found), found)
                     continue
             except (ValueError, TypeError, KeyError, RecursionError):
-                pass  # looked at below, where the reason is found
+                pass  # the slower parser below reports the reason
             if line.strip():
                 yield number, self._object(line)
 
@@ -155,7 +157,7 @@ class Table:
         for name, value in found:
             column = _column(name)
             if column in members and column in (*self._columns, self._optional):
-                return f"{column}: stands twice"
+                return f"{column}: appears twice"
             members[column] = value
         return [members.get(column) for column in (*self._columns, self._optional)]
 
@@ -165,11 +167,11 @@ class Table:
             return (*cells, None)
         values = [value for name, value in members.items() if _column(name) == self._optional]
         if len(values) > 1:
-            return f"{self._optional}: stands twice"
+            return f"{self._optional}: appears twice"
         return (*cells, values[0] if values else None)
 
     def _json_values(self) -> Iterator[tuple[int, Cells]]:
-        """An array, or objects that go over several lines: read piece by piece, however long it is."""
+        """Stream the records of a JSON array or of multi-line JSON objects, reading in chunks."""
         scan = json.JSONDecoder(object_pairs_hook=_Pairs).raw_decode
         text, place, counted, line = self._text.read(_PIECE_CHARS), 0, 0, 1
         is_array = text.lstrip().startswith("[")
@@ -191,12 +193,12 @@ class Table:
                 return
             if is_array and text[place] == "]":
                 if text[place + 1 :].strip():
-                    raise Refused("there is something after the array", line)
+                    raise Refused("unexpected data after the array; remove it", line)
                 return
             try:
                 found, place = scan(text, place)
             except (ValueError, RecursionError):
-                raise Refused("this is no JSON; export the file again", line) from None
+                raise Refused("invalid JSON; export the file again", line) from None
             yield line, self._members(found)
 
     # -- CSV -----------------------------------------------------------------------------------------------------------
@@ -230,17 +232,17 @@ class Table:
                 if several or last[0].count('"') % 2:
                     detail = "a quotation mark opens a cell that is never closed; close it, or write the mark twice"
                     raise Refused(detail, number) from None
-                yield number, "not CSV: a quotation mark inside a quoted cell is written twice"
+                yield number, "not CSV: a quotation mark inside a quoted cell must be written twice"
             else:
                 return
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """The members of a JSON object as they stand there, also those that stand twice."""
+    """The key-value pairs of a JSON object in file order, including duplicate keys."""
 
 
 class _Header:
-    """The line that names the columns. `places`: where each column that was asked for stands."""
+    """The header of a CSV file: its line, its separator, and the index of each requested column."""
 
     def __init__(self, line: int, separator: str, names: list[str], columns: Sequence[str]) -> None:
         self.line = line
@@ -253,7 +255,7 @@ class _Header:
 
 @contextmanager
 def opened(path: Path, columns: Sequence[str], optional: str) -> Iterator[Table]:
-    """Raises `Refused` and OSError."""
+    """Open a CSV or JSON file for reading records, or raise `FileFormatError` or `OSError`."""
     with path.open("rb") as file:
         yield Table(file, path, columns, optional)
 
@@ -269,7 +271,7 @@ def _encoding(head: bytes) -> str:
 
 
 def _find_header(beginning: str, columns: Sequence[str], optional: str) -> _Header | Refused:
-    """Where the columns are named; else what to tell of the line that comes nearest to it."""
+    """Return the CSV header, or an error that names the columns missing from the closest line."""
     lines = beginning.splitlines()[:HEADER_LINES_MAX]
     nearest: tuple[int, int, list[str]] = (0, 1, list(columns))
     separators: Sequence[str] = _SEPARATORS
@@ -288,14 +290,14 @@ def _find_header(beginning: str, columns: Sequence[str], optional: str) -> _Head
             known = (*columns, optional)
             twice = next((column for column in known if names.count(column) > 1), None)
             if twice is not None:
-                raise Refused(f"the column {twice} stands twice; keep the right one", number)
+                raise Refused(f"the column {twice} appears twice; keep the right one", number)
             above = [_cells(each, separator) for each in lines[: number - 1]]
             if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in above):
-                raise Refused("the header stands below data; move it to the top", number)
+                raise Refused("the header is below data; move it to the top", number)
             return _Header(number, separator, names, known)
     _, number, missing = nearest
     first = next((number for number, line in enumerate(lines, 1) if line.strip()), 1)
-    detail = f"the header lacks {', '.join(missing)}; the first line names the columns: {','.join(columns)}"
+    detail = f"the header lacks {', '.join(missing)}; the first line must name the columns: {','.join(columns)}"
     return Refused(detail, number if nearest[0] else first)
 
 
@@ -308,21 +310,21 @@ def _cells(line: str, separator: str) -> list[str]:
 
 @lru_cache(maxsize=256)
 def _column(name: str) -> str:
-    """`Payment ID` and `payment_id` name one column."""
+    """Normalize a column name, so that `Payment ID` matches `payment_id`."""
     return _BETWEEN_WORDS.sub("_", spelling.as_seen(name).casefold())
 
 
 def _fitted(cells: list[str], header: _Header) -> Cells:
-    """A record that is shorter or longer than the header: spreadsheets leave out empty cells at the end, or add some."""
+    """Fit a CSV row to the header's width, because spreadsheets drop or add trailing empty cells."""
     if any(map(str.strip, cells[header.width :])):
         detail = f"{len(cells)} fields where the header has {header.width}"
-        return f"{detail}; a cell with {header.separator!r} in it stands in quotation marks"
+        return f"{detail}; a cell with {header.separator!r} in it must be in quotation marks"
     picked = [cells[place] if place < len(cells) else None for place in header.places]
     return (*picked, *header.absent)
 
 
 def _numbered(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:
-    """Lines, from 1, whatever ends them. Of one that is too long only the beginning is kept."""
+    """Yield the lines of a file with one-based numbers, truncating overlong lines."""
     number = 0
     readline = text.readline
     while line := readline(LINE_CHARS_MAX + 1):
@@ -334,7 +336,7 @@ def _numbered(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:
 
 
 def _goes_over_lines(beginning: str) -> bool:
-    """Whether an object begins on the first line and ends on a later one, as pretty-printers write it."""
+    """Return whether the first JSON object spans several lines, as in pretty-printed files."""
     text = beginning.lstrip()
     if not text.startswith("{"):
         return False
@@ -346,5 +348,5 @@ def _goes_over_lines(beginning: str) -> bool:
 
 
 def _is_clean(text: str) -> bool:
-    """No byte in it was kept because it is not UTF-8."""
+    """Return whether `text` was decoded without invalid UTF-8 bytes."""
     return not any("\udc80" <= character <= "\udcff" for character in text)

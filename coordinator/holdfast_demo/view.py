@@ -1,6 +1,6 @@
 """The output of the demo: live tables on a terminal, plain lines elsewhere.
 
-The rule: it reads the scene and writes to a console. Names from the messages are shown as they are, never as markup.
+Ids from the message file are printed literally, never interpreted as markup.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ STYLES: Final = {
 }
 
 PLAIN_EVERY_SETTLED: Final = 50
-"""Without a terminal, a line of progress after so many messages."""
+"""Number of settled messages between progress lines when the output is not a terminal."""
 
 WORKER_ROWS_MAX: Final = 8
-"""So that the story below stays on a terminal of 80 by 24."""
+"""Maximum worker rows, so that the event log still fits on an 80 by 24 terminal."""
 
 
 class View:
-    """A context manager whose `update` shows a scene. `quiet` shows nothing (for `--json`)."""
+    """The progress display of the demo, used as a context manager; `quiet` suppresses it for `--json`."""
 
     def __init__(self, console: Console, *, quiet: bool = False) -> None:
         self._console = console
@@ -60,12 +60,12 @@ class View:
             self._live = None
 
     def say(self, line: str) -> None:
-        """Show one line now."""
+        """Print one line of text, unless the display is quiet."""
         if not self._quiet:
             self._console.print(Text(line), soft_wrap=True)
 
     def update(self, scene: Scene) -> None:
-        """Show the scene: all of it on a terminal, else what is new in it."""
+        """Redraw the live display on a terminal; otherwise print new events and progress."""
         if self._quiet:
             return
         if self._live is not None:
@@ -90,7 +90,7 @@ def _progress(scene: Scene) -> str:
 
 
 def render(scene: Scene) -> RenderableType:
-    """Draw the scene: nodes and workers side by side, the counters, the story."""
+    """Render the node and worker tables, the progress bar and the recent events."""
     nodes = Table(title="cluster", title_justify="left", box=None, pad_edge=False)
     for heading in ("node", "state", "term", "applied"):
         nodes.add_column(heading)
@@ -100,7 +100,7 @@ def render(scene: Scene) -> RenderableType:
     workers = Table(title="workers", title_justify="left", box=None, pad_edge=False)
     for heading in ("worker", "state", "doing", "done"):
         workers.add_column(heading, no_wrap=True)
-    # Stable, so in their order but for those to whom something has happened.
+    # Frozen and dead workers come first; the stable sort keeps the rest in order.
     eventful = sorted(
         scene.workers.items(), key=lambda item: item[1].state not in ("frozen", "dead")
     )
@@ -132,7 +132,7 @@ def _story_style(line: str) -> str:
 
 
 def show_malformed(view: View, intake: Intake) -> None:
-    """Name the lines that were skipped."""
+    """Print the malformed input lines that were skipped."""
     for bad in intake.malformed:
         view.say(f"line {bad.line} skipped: {bad.reason}")
     hidden = intake.malformed_count - len(intake.malformed)

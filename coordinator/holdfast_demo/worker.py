@@ -43,7 +43,7 @@ _RETRYABLE: Final = (
 
 
 class Worker:
-    """Processes one delivery at a time."""
+    """A demo worker that runs the payment handlers for one delivery at a time."""
 
     def __init__(
         self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
@@ -81,7 +81,7 @@ class Worker:
         else:
             await self._handlers.refund(message.payment, message.order.refund_id, *terms)
         if self._injector.trace.steps:
-            await self._injector.reach(Step.BEFORE_ACK)
+            await self._injector.reach_step(Step.BEFORE_ACK)
 
 
 def _outcome_of(task: asyncio.Task[None], trace: Trace) -> tuple[Outcome, str]:
@@ -116,7 +116,7 @@ async def work(link_socket: socket.socket, gate_socket: socket.socket) -> None:
                 else FencedBooks(path, on_refused=client.report_late_write)
             )
             with closing(books):
-                worker = Worker(settings, client, books, link.GateClient(gate_socket).ask)
+                worker = Worker(settings, client, books, link.GateClient(gate_socket).request_fault)
                 await link.send(writer, {"ready": True})
                 while "end" not in (task := await link.receive(reader)):
                     report = await worker.process(task["delivery"], Message(**task["message"]))

@@ -1,7 +1,6 @@
-"""A worker process from the director's side: started with its two socket pairs, sent messages, stopped, continued, ended.
+"""The director's handle on a worker subprocess: start, messaging, suspension and termination.
 
-The rule: a process that was started here is ended here, by its own id, in any state (SIGKILL also ends a stopped one). This
-module knows the messages of the link, and not what they mean for the queue.
+Every process started here is ended here by its own pid, in any state; SIGKILL also ends a suspended process.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ if TYPE_CHECKING:
     from holdfast_demo.faults import Fault
 
 END_WITHIN_SECONDS: Final = 5.0
-"""A worker that was told that the queue has ended closes its session and goes; after this it is killed."""
+"""Grace period for a worker to close its session and exit before it is killed."""
 
 
 class WorkerProcess:
-    """One running worker."""
+    """A running worker subprocess and its two sockets."""
 
     def __init__(
         self,
@@ -43,7 +42,7 @@ class WorkerProcess:
 
     @classmethod
     async def start(cls, settings: link.WorkerSettings, log: Path) -> Self:
-        """Start a worker; what it prints goes to the end of `log`."""
+        """Start a worker process whose output is appended to `log`."""
         link_ours, link_theirs = socket.socketpair()
         gate_ours, gate_theirs = socket.socketpair()
         numbers = (link_theirs.fileno(), gate_theirs.fileno())
@@ -62,7 +61,7 @@ class WorkerProcess:
             worker = cls(settings.worker, process, tasks, gate)
             with contextlib.suppress(link.LinkClosed):  # the first `receive` reports an early death
                 await worker.send({"settings": asdict(settings)})
-        except BaseException:  # a cancellation too: nobody else knows of this process yet
+        except BaseException:  # including cancellation: the caller cannot clean up this process yet
             process.kill()
             await process.wait()
             raise
@@ -70,6 +69,7 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int:
+        """The process id of the worker."""
         return self._process.pid
 
     async def receive(self) -> dict[str, Any]:
@@ -81,7 +81,7 @@ class WorkerProcess:
         await link.send(self._tasks[1], body)
 
     async def next_at_gate(self) -> dict[str, Any]:
-        """Return the next step that waits at the gate. Raises `link.LinkClosed` when the worker has ended."""
+        """Wait for the worker to report its next handler step, or raise `link.LinkClosed` if it has exited."""
         return await link.receive(self._gate[0])
 
     async def open_gate(self, fault: Fault | None = None) -> None:
@@ -96,15 +96,15 @@ class WorkerProcess:
         await self.finish()
 
     def freeze(self) -> None:
-        """SIGSTOP: not one instruction more until `wake`."""
+        """Suspend the worker process with SIGSTOP."""
         self._process.send_signal(signal.SIGSTOP)
 
     def wake(self) -> None:
-        """SIGCONT."""
+        """Resume the worker process with SIGCONT."""
         self._process.send_signal(signal.SIGCONT)
 
     async def finish(self) -> None:
-        """Wait a little for the process to go by itself, then kill it."""
+        """Wait for the worker to exit, and kill it after the grace period."""
         try:
             await asyncio.wait_for(self._process.wait(), END_WITHIN_SECONDS)
         except TimeoutError:
@@ -112,8 +112,8 @@ class WorkerProcess:
         self._close()
 
     async def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
-        with contextlib.suppress(ProcessLookupError):  # gone already: what was asked for
+        """Kill the worker process with SIGKILL and wait for it to exit."""
+        with contextlib.suppress(ProcessLookupError):  # already exited
             self._process.kill()
         await self._process.wait()
         self._close()

@@ -134,7 +134,7 @@ async def test_the_usual_release_does_what_its_script_says(
     def done(run: Callable[[View], Reply]) -> object:
         view = View(node.machine, Caller(EVERYBODY, "somebody"), lambda: "new")
         try:
-            return run(view), view.operation(), view.has_read
+            return run(view), view.build_operation(), view.has_read
         except CommandError as error:
             return str(error)
 

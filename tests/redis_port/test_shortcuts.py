@@ -83,7 +83,7 @@ def by_view(
     view = View(node.machine, CALLER, lambda: "new")
     try:
         reply = request(view)
-        return view.operation(), reply
+        return view.build_operation(), reply
     except CommandError:
         return None
 

@@ -1,7 +1,7 @@
-"""Integrations, a module for each framework: `celery`, `starlette` (also for FastAPI), `django`, and `prometheus`.
+"""Integrations with Celery, Starlette and FastAPI, Django, and Prometheus.
 
-Rule: only its own module imports a framework, so it is needed only where it is used. Each has an extra of its own. `leading` is
-the part of `starlette` that works in any asyncio program. docs/guide/frameworks.md shows them all.
+Each framework is imported only by its own module and has its own extra. `leading` is the part of the Starlette integration
+that works in any asyncio program.
 """
 
 from __future__ import annotations
@@ -11,5 +11,5 @@ import socket
 
 
 def process_owner() -> str:
-    """What others see as the holder: enough to find the process, nothing about the person."""
+    """Return the default lock owner for this process, as `hostname:pid`."""
     return f"{socket.gethostname()}:{os.getpid()}"

@@ -1,6 +1,6 @@
-"""Observes the body of a `OnceTask` through the layers that Celery and other base classes put around it.
+"""Tracking of a `OnceTask` body through the layers that Celery and other base classes wrap around it.
 
-Rule: what the body did decides how the attempt ends. A layer that replaces or swallows its exception, or calls it again, can
+The body's own outcome decides how the attempt ends. A layer that replaces or swallows its exception, or calls it again, can
 neither mark the key as done nor repeat the effect.
 """
 

@@ -7,7 +7,7 @@
     @app.task(base=OnceTask, once="payments/{payment}/collect", once_recover=find_charge)
     def collect(payment: str, amount: int) -> dict: ...
 
-Rule: the body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
+The body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
 task whose key is done or in doubt does not: waiting resolves no doubt, and would repeat the work when the done record expires.
 
 A body cannot be cancelled. If the lock is lost while it runs, only the fence can refuse its writes.
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from holdfast.blocking import BlockingGrant
 
-    _Task = Task[..., Any]  # what celery-types makes of it
+    _Task = Task[..., Any]  # generic only in the celery-types stubs
     _Args = tuple[Any, ...]
     _Kwargs = dict[str, Any]
 else:
@@ -58,17 +58,17 @@ __all__ = ["LockedTask", "OnceTask", "client_of"]
 log: Final = logging.getLogger("holdfast")
 
 ATTEMPTS_MAX: Final = 100
-"""How often a task whose key is held goes back to the queue: with the pauses below for about an hour and a half, at most."""
+"""Default limit on requeues of a task whose key is held: at most about 90 minutes of backoff."""
 RETRY_SECONDS_MIN: Final = 1
-"""The first pause, doubled with each attempt; a random part of it is used, so that two tasks do not collide again."""
+"""Initial requeue backoff, doubled on each attempt and jittered so that tasks do not collide again."""
 RETRY_SECONDS_MAX: Final = 60
-"""The longest pause. So long the next message of a customer may wait after the previous one is done."""
+"""Maximum requeue backoff, and thus the longest that a task waits after its key becomes free."""
 
 DOUBLINGS_MAX: Final = 6
-"""2^6 s is above the longest pause."""
+"""Maximum backoff exponent; 2^6 seconds already exceeds the maximum backoff."""
 
 ATTEMPTS_HEADER: Final = "holdfast_attempts"
-"""The header of the message with the number of its returns to the queue."""
+"""The message header that counts how often a task was requeued."""
 
 _BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count")
 """Prefixes of RabbitMQ's own headers. RabbitMQ 3 drops a delayed message with a copied `x-death` as a dead-letter cycle."""
@@ -96,9 +96,16 @@ _connecting = threading.Lock()
 
 
 def client_of(app: Celery) -> holdfast.Client:
-    """The client of `app` in this process: `app.conf.holdfast_address`, with the arguments in `app.conf.holdfast_options`, if any.
+    """Return the Holdfast client of a Celery app in this process, creating it on first use.
 
-    Raises `ImproperlyConfigured` if no address was given.
+    Args:
+        app: The app. `app.conf.holdfast_address` and the optional `app.conf.holdfast_options` configure the client.
+
+    Returns:
+        The blocking client that all tasks of the app share.
+
+    Raises:
+        ImproperlyConfigured: `holdfast_address` is not set.
     """
     with _connecting:
         client = _clients.get(app)
@@ -106,7 +113,8 @@ def client_of(app: Celery) -> holdfast.Client:
             address = app.conf.get("holdfast_address")
             if not address:
                 raise ImproperlyConfigured(
-                    "app.conf.holdfast_address says where the locks are: the nodes of a cluster, or another store"
+                    "app.conf.holdfast_address is not set; set it to the URLs of the cluster's nodes or of another "
+"lock store"
                 )
             options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
             client = _clients[app] = holdfast.connect_sync(address, **options)
@@ -125,6 +133,7 @@ class _GuardedTask(_Task):
     lock_max_hold: float | None = None
     """Seconds after which a body that hangs loses the lock; None: never."""
     lock_attempts_max: int = ATTEMPTS_MAX
+    """Maximum number of requeues before the task fails."""
 
     abstract = True
     _around_call: Callable[..., Any]
@@ -261,7 +270,7 @@ class LockedTask(_GuardedTask):
         if isinstance(getattr(cls, "once", None), str):
             raise ImproperlyConfigured(f"the task {cls.name} has a `once` key; use base=OnceTask")
         if cls.lock is None:
-            raise ImproperlyConfigured(f"the task {cls.name} says no `lock`")
+            raise ImproperlyConfigured(f"the task {cls.name} has no `lock`; set a key template")
         Keys(cls.run, cls.lock)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

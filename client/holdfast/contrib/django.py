@@ -1,4 +1,4 @@
-"""A Django management command that runs once at a time, on any number of machines (extra: `django`).
+"""A Django management command that runs under a distributed lock (extra: `django`).
 
     class Command(LockedCommand):
         lock = "reports/nightly"
@@ -6,7 +6,7 @@
         def handle(self, *args, **options):
             write_report(fence=self.grant.fence)
 
-`settings.HOLDFAST_ADDRESS` is the address of the cluster or store. Rule: `handle` never runs without the lock. If the lock is
+`settings.HOLDFAST_ADDRESS` is the address of the cluster or store. `handle` never runs without the lock. If the lock is
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
 error. Only the fence can refuse what it has already sent.
 
@@ -48,15 +48,15 @@ class LockedCommand(BaseCommand):
     """The base of a command that runs under a lock. Other base classes may come before or after it."""
 
     lock: str | None = None
-    """The key. For one that depends on the options override `lock_key`."""
+    """The lock key. Override `lock_key` for a key that depends on the command's options."""
     lock_wait: float | None = 0.0
-    """Seconds to wait for it; None: as long as it takes."""
+    """Seconds to wait for the lock, or None to wait indefinitely."""
     lock_ttl: float = 30.0
     """Seconds for which the lock is kept if this process is killed. It is renewed while the command runs."""
     lock_max_hold: float | None = None
     """Seconds after which a run that hangs loses the lock; None: never."""
     lock_when_held: Literal["fail", "skip"] = "fail"
-    """`fail`: a `CommandError`, exit code 1. `skip`: a line on standard error, exit code 0."""
+    """The reaction to a held lock: `fail` raises `CommandError` (exit code 1), `skip` prints a notice and exits with 0."""
 
     grant: BlockingGrant
     """The grant of this run. Pass its `fence` to the systems that the command writes to. Set while `handle` runs."""
@@ -70,9 +70,20 @@ class LockedCommand(BaseCommand):
         intercept(cls, "handle", cls._around_handle)
 
     def lock_key(self, *_args: Any, **_options: Any) -> str:
-        """The key of this run, from its arguments: `return f"reports/{options['tenant']}"`."""
+        """Return the lock key for this run; override this to derive the key from the command's arguments.
+
+        Args:
+            *_args: The positional arguments of the command.
+            **_options: The parsed options of the command.
+
+        Returns:
+            The `lock` attribute. An override might return `f"reports/{options['tenant']}"`.
+
+        Raises:
+            ImproperlyConfigured: `lock` is not set.
+        """
         if self.lock is None:
-            raise ImproperlyConfigured(f"{type(self).__module__} says no `lock`")
+            raise ImproperlyConfigured(f"{type(self).__module__} has no `lock`; set it or override lock_key")
         return self.lock
 
     def execute(self, *args: Any, **options: Any) -> Any:
@@ -98,7 +109,7 @@ class LockedCommand(BaseCommand):
                 return execute(*args, **options)
         except holdfast.LockLost as error:
             if not hasattr(self, "grant") or error.token != self.grant.token:
-                raise  # of a lock that the command took itself
+                raise  # a different lock, acquired by the command itself
             raise CommandError(str(error), returncode=exit_codes.LOST) from error
         finally:
             self._lock_stack, self._is_locked = outer
@@ -171,7 +182,7 @@ class LockedCommand(BaseCommand):
         return True
 
     def _say(self, sentence: str, options: dict[str, Any]) -> None:
-        """On standard error, which `call_command` may have put elsewhere; `execute` of Django looks at that later."""
+        """Write to standard error, honouring the `stderr` option of `call_command`, which Django has not applied yet."""
         stderr = options.get("stderr")
         (self.stderr if stderr is None else OutputWrapper(stderr)).write(sentence)
 
@@ -191,17 +202,17 @@ def _connect() -> holdfast.Client:
     address = getattr(settings, "HOLDFAST_ADDRESS", None)
     if not address:
         raise ImproperlyConfigured(
-            "settings.HOLDFAST_ADDRESS says where the locks are: the nodes of a cluster, or another store"
+            "settings.HOLDFAST_ADDRESS is not set; set it to the URLs of the cluster's nodes or of another lock store"
         )
     options = {"owner": process_owner(), **getattr(settings, "HOLDFAST_OPTIONS", {})}
     return holdfast.connect_sync(address, **options)
 
 
 class _Losing:
-    """Interrupts the body when the lock is lost, but no code that runs after it.
+    """An interrupter that stops the command's body when the lock is lost, but never code that runs after the body.
 
-    `lost` runs on a thread of its own. It interrupts while it holds the gate, and the main thread must take the gate at the end
-    of the body. So the interrupt always arrives within `interrupts`.
+    `on_lost` runs on another thread and sends the signal while holding the mutex. The main thread takes that mutex at the
+    end of the body, so the interrupt always arrives inside `interruptible`.
     """
 
     def __init__(self) -> None:
@@ -214,12 +225,12 @@ class _Losing:
             if self._is_running:
                 self._has_interrupted = True
                 grant.mark_failed()  # the interrupt is suppressed before it reaches the lock
-                # A real signal: it also ends a call that waits in the system, for a socket above all.
+                # A real signal also interrupts blocking system calls, such as socket reads.
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     @contextmanager
     def interrupts(self) -> Iterator[None]:
-        """Around the body. Suppresses its own interrupt, because the lock raises `LockLost` instead."""
+        """Let a lost lock interrupt the block, and suppress that interrupt so that the lock raises `LockLost` instead."""
         # Python gives interrupts to the main thread; a command that runs elsewhere learns of the loss at its end.
         self._is_running = threading.current_thread() is threading.main_thread()
         before = signal.getsignal(signal.SIGINT)

@@ -1,10 +1,8 @@
-"""Runs a coroutine in one process of many: in the leader, as long as it leads.
+"""Leader election for asyncio programs: run a coroutine only in the process that holds a lock.
 
-Rule: the leader is the process that holds a lock. The work starts after the grant, and is cancelled when the lock is lost or the
-program ends. A cancelled task may still finish a write, so the work has to pass its fence to the systems that it writes to. A
-process that has lost the lock, or whose work has failed, campaigns again after a pause in which another may lead.
-
-Not known here: frameworks (`starlette.py` uses this module).
+The work starts after the grant, and is cancelled when the lock is lost or the program ends. A cancelled task may still
+finish a write, so the work must pass its fence to the systems that it writes to. A process that loses the lock campaigns
+again; after failed work it first pauses so that another process can lead.
 """
 
 from __future__ import annotations
@@ -29,24 +27,27 @@ __all__ = ["Leadership", "lead", "stop"]
 log: Final = logging.getLogger("holdfast")
 
 STAND_AGAIN_SECONDS: Final = 1.0
-"""After the coordinator could not be reached: the client itself has asked for some fifteen seconds by then."""
+"""Delay before campaigning again when the cluster is unreachable; the client has already retried for about 15 s."""
 AFTER_FAILURE_SECONDS: Final = 5.0
-"""After the work has failed: long enough for another process to lead, and a repeated fault does not fill the log."""
+"""Delay before campaigning again after the work failed, which lets another process lead and limits log noise."""
 IN_DOUBT_SECONDS: Final = 5.0
-"""Between checks of whether an operator has resolved a key that is in doubt."""
+"""Interval between checks of whether an operator has resolved a key that is in doubt."""
 STOP_SECONDS: Final = 10.0
-"""For the clean-up of cancelled work. After that the shutdown continues, and the lock is held until the work or process ends."""
+"""Time that shutdown waits for cancelled work; after that the lock stays held until the work or the process ends."""
 
 
 class Leadership:
-    """Shows the rest of the program whether this process leads. That may change at any time; use the fence to protect writes."""
+    """The leadership status of this process.
+
+    The status can change at any time; use the grant's fence to protect writes.
+    """
 
     def __init__(self) -> None:
         self._grant: AsyncGrant | None = None
 
     @property
     def grant(self) -> AsyncGrant | None:
-        """The grant under which the work runs; None: another process leads, or none."""
+        """The grant of the leader lock, or None if this process is not the leader."""
         return self._grant
 
     @property
@@ -98,7 +99,7 @@ async def lead(
                     leadership._grant = None
             seconds = AFTER_FAILURE_SECONDS
         except LockLost as error:
-            log.warning("the lead was lost (%s); standing for it again", error.reason)
+            log.warning("leadership lost (%s); campaigning again", error.reason)
         except AlreadyDone as error:
             log.info("this process has stopped campaigning: %s", error)
             return
@@ -110,7 +111,7 @@ async def lead(
         except (BadRequest, NotAllowed):
             raise
         except HoldfastError as error:
-            log.warning("could not campaign: %s", error)
+            log.warning("could not campaign for leadership: %s", error)
             seconds = STAND_AGAIN_SECONDS
         _raise_if_cancelled()
         if seconds:
@@ -124,7 +125,7 @@ async def _run_work(work: Work, grant: AsyncGrant) -> bool:
     except (Exception, asyncio.CancelledError) as error:
         if isinstance(error, asyncio.CancelledError):
             _raise_if_cancelled()  # otherwise the work has awaited a task that was cancelled
-        log.exception("the leader's work failed; giving up the lead")
+        log.exception("the leader's work failed; giving up leadership")
         grant.mark_failed()
         return False
     _raise_if_cancelled()
@@ -139,7 +140,12 @@ def _raise_if_cancelled() -> None:
 
 
 async def stop(leading: asyncio.Task[None], *, seconds: float = STOP_SECONDS) -> None:
-    """Cancel `leading` and wait until its work has tidied up, `seconds` at most."""
+    """Cancel a leadership task and wait for its work to clean up.
+
+    Args:
+        leading: The task that runs `lead`.
+        seconds: The maximum wait. An error is logged if the task is still running afterwards.
+    """
     leading.cancel()
     await asyncio.wait({leading}, timeout=seconds)
     if not leading.done():

@@ -1,11 +1,10 @@
-"""Prometheus metrics of a process that holds locks: how close its renewals are to the deadline, lost locks, and refusals of a
-ledger.
+"""Client-side Prometheus metrics: lease margins, lost locks, and writes refused by a fence.
 
     metrics = ClientMetrics()
     hf = holdfast.connect(endpoints, **metrics.hooks())
     guard = SqlGuard(table, on_refused=metrics.fence_refused)
 
-Rule: the only label is the reason of a loss, which has a handful of values. Never a key or an owner, whose number is unlimited.
+The only label is the reason for a lost lock. Keys and owners are never labels, because their cardinality is unbounded.
 The coordinator has its own metrics at `/metrics`; docs/reference/metrics.md lists them all.
 """
 
@@ -26,29 +25,33 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
 
 MARGIN_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2, 3, 4, 5, 6, 7, 8, 10, 15, 20, 30, 60)
-"""Normally a session of 10 s is renewed with more than 6 s left. Values in the first buckets mean that a lock was nearly lost."""
+"""Histogram buckets for the lease left at renewal; a 10 s lease normally has over 6 s left."""
 
 
 class Hooks(TypedDict):
-    """Keywords for `holdfast.connect` and `holdfast.connect_sync`."""
+    """The callback keyword arguments for `holdfast.connect` and `holdfast.connect_sync`."""
 
     on_renewed: Callable[[float], object]
     on_lost: Callable[[Grant], object]
 
 
 class ClientMetrics:
-    """One for each process, for any number of clients and guards."""
+    """The Prometheus metrics of a process, shared by all its clients and fence guards.
+
+    Args:
+        registry: The registry to add the metrics to. Create only one instance per registry.
+    """
 
     def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
         self._margin = Histogram(
             "holdfast_client_lease_margin_seconds",
-            "What was left of a session's lease when its renewal was acknowledged.",
+            "Time left on a session's lease when its renewal was acknowledged.",
             buckets=MARGIN_BUCKETS,
             registry=registry,
         )
         self._lost = Counter(
             "holdfast_client_lost_total",
-            "Locks that were lost while they were held, by why.",
+            "Locks lost while held, by reason.",
             ("code",),
             registry=registry,
         )
@@ -57,17 +60,37 @@ class ClientMetrics:
         )
 
     def hooks(self) -> Hooks:
-        """`connect(..., **metrics.hooks())`. If you have an `on_lost` of your own, call `metrics.lost(grant)` in it."""
+        """Return the callbacks that feed these metrics, for `connect(..., **metrics.hooks())`.
+
+        If you have your own `on_lost`, call `metrics.lost(grant)` from it.
+
+        Returns:
+            The keyword arguments `on_renewed` and `on_lost`.
+        """
         return Hooks(on_renewed=self.renewed, on_lost=self.lost)
 
     def renewed(self, seconds_left: float) -> None:
+        """Record the margin of a lease renewal.
+
+        Args:
+            seconds_left: The lease time that remained when the renewal was acknowledged.
+        """
         self._margin.observe(seconds_left)
 
     def lost(self, grant: Grant) -> None:
+        """Count a lost lock.
+
+        Args:
+            grant: The lost grant; its `lost_code` becomes the label.
+        """
         code = grant.lost_code
         self._lost.labels("unknown" if code is None else code.value).inc()
 
     def fence_refused(self, stale: Stale) -> None:
-        """The `on_refused` of a guard or a ledger."""
+        """Count a write refused as stale; pass this method as `on_refused` to a guard or a ledger.
+
+        Args:
+            stale: The error of the refused write.
+        """
         del stale  # a key is never a label
         self._refused.inc()

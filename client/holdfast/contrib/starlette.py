@@ -1,11 +1,11 @@
-"""A Starlette or FastAPI application of which one process leads (extra: `starlette`).
+"""Leader election among the processes of a Starlette or FastAPI application (extra: `starlette`).
 
     async def run_scheduler(grant: holdfast.AsyncGrant) -> None: ...
 
     app = FastAPI(lifespan=leader_lifespan("http://n1:7601,http://n2:7601", "leaders/scheduler", run_scheduler))
 
 Every worker process (of gunicorn or uvicorn) has its own lifespan, and campaigns while it runs; the work runs in the leader.
-`holdfast.contrib.leading` has the rule. The application starts at once: all processes serve requests.
+`holdfast.contrib.leading` describes the election. The application starts at once: all processes serve requests.
 """
 
 from __future__ import annotations
@@ -43,11 +43,23 @@ def leader_lifespan(
     state: str = "leadership",
     **options: Any,
 ) -> Callable[[Starlette], AbstractAsyncContextManager[Mapping[str, Any]]]:
-    """A lifespan for `Starlette(lifespan=...)` and `FastAPI(lifespan=...)`, in which `work(grant)` runs while this process leads.
+    """Create a Starlette or FastAPI lifespan that runs `work(grant)` while this process is the leader.
 
-    `address` and `options` are those of `holdfast.connect`. `lifespan`: your own, which is entered before and left after.
-    `state`: the name under which requests find the `Leadership`: `request.state.leadership.is_leading`. For two elections in one
-    application make one the `lifespan` of the other, with another `state`. Raises `ValueError` for unusable arguments.
+    For two elections in one application, pass one as the `lifespan` of the other, with a different `state`.
+
+    Args:
+        address: The address of the cluster or store, as for `holdfast.connect`.
+        key: The key of the leader lock.
+        work: The coroutine function that the leader runs.
+        lifespan: Your own lifespan, which is entered before the election starts and exited after it ends.
+        state: The attribute of `request.state` that holds the `Leadership`.
+        **options: Further arguments for `holdfast.connect`.
+
+    Returns:
+        The value for `Starlette(lifespan=...)` or `FastAPI(lifespan=...)`.
+
+    Raises:
+        ValueError: The address or an option is invalid.
     """
     options.setdefault("owner", process_owner())
     holdfast.connect(address, **options)  # a wrong argument raises at import, not at the start

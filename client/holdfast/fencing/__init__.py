@@ -1,7 +1,7 @@
-"""Fencing, the part of the resource: store the highest fence of every key, and refuse writes with a lower one.
+"""Resource-side fencing: store the highest fence of every key, and refuse writes with a lower one.
 
-The rule: a floor never goes down. A writer presents the fence of its grant; the guard raises the floor of the key to it, or
-raises `Stale`. No lock can protect a resource alone:
+The highest fence seen for a key is its floor, which never goes down. A writer presents the fence of its grant; the guard
+raises the floor to it, or raises `Stale`. A lock alone cannot protect a resource:
 
     time 0  worker A is granted the key with fence 33, and stalls (a long pause, a frozen machine)
     time 1  A's lease ends; worker B is granted the key with fence 34, and writes
@@ -9,14 +9,14 @@ raises `Stale`. No lock can protect a resource alone:
 
 Only the resource sees both writes. It must compare their fences, in the same transaction as the write.
 
-This module has the rule and a guard in memory (for tests, and for a resource that lives in one process). Beside it:
+This module has an in-memory guard, for tests and for a resource in one process. The submodules are:
 
     sql.py          the guard for SQLAlchemy
     dbapi.py        the guard for psycopg and sqlite3 without SQLAlchemy
     postgres.py     a trigger that refuses writes of code that did not use a guard
     idempotency.py  the idempotency key for a payment provider, which never checks a fence
 
-None of them knows the cluster: a fence is a number from any source. docs/guide/fencing.md shows how to use them.
+None of them contacts the cluster: a fence is a number from any source. docs/guide/fencing.md shows how to use them.
 """
 
 from __future__ import annotations
@@ -45,80 +45,102 @@ __all__ = [
 log: Final = logging.getLogger("holdfast")
 
 REFUSED_TOTAL: Final = "holdfast_fence_refused_total"
-"""The name of the counter of refused writes. Every guard accepts `on_refused`, which can increase it. It has no label, because
-keys must not be labels. With prometheus-client: `on_refused=lambda stale: counter.inc()`."""
+"""The name of the metric that counts writes refused as stale; increment it from a guard's `on_refused`."""
 
 
 class Stale(HoldfastError):
-    """A later holder of the key has been here: the write was refused and changed nothing.
+    """A write was refused, without effect, because the resource has seen a higher fence for its key.
 
-    What to do: stop working on this message, and do not repeat the write, under any fence. The later holder has done it, or will.
-    If there can have been no later holder, the locks were moved to a new store: a note below the error says what to do.
+    Stop working on this message and do not retry the write under any fence: the later holder does the work. If there cannot
+    have been a later holder, the locks were moved to a new store; the note attached to the error explains the remedy.
+
+    Attributes:
+        key: The lock key.
+        fence: The fence that the writer presented.
+        highest: The highest fence that the resource has seen for the key.
     """
 
     def __init__(self, key: str, fence: int, highest: int) -> None:
-        """`fence` is the one presented, `highest` the highest that the resource has seen for `key`."""
         super().__init__(
             f"stale: presented fence {fence}, but fence {highest} has already been seen"
         )
         self.key = key
         self.fence = fence
         self.highest = highest
-        from holdfast.table.limits import INCARNATION_BITS  # the whole lock table comes with it
+        from holdfast.table.limits import INCARNATION_BITS  # lazy: imports the whole lock table
 
         self.add_note(
-            "If no later holder can have been here, the locks have moved to another store, or their data was lost: "
-            "docs/guide/fencing.md, 'Another store under the same resource'. A store on SQL, Redis or in memory goes on above it "
-            f"with ?fence_floor={highest} behind its address, a cluster with `incarnation: {(highest >> INCARNATION_BITS) + 1}` "
-            "in cluster.yml."
+            "If there was no later holder, the locks have moved to another store, or their data was lost: see "
+"docs/guide/fencing.md, 'Another store under the same resource'. To continue above this fence, append "
+f"?fence_floor={highest} to the address of a SQL, Redis or memory store, or set `incarnation: "
+f"{(highest >> INCARNATION_BITS) + 1}` in cluster.yml."
         )
 
     def __reduce__(self) -> tuple[type[Stale], tuple[str, int, int]]:
-        """Errors cross process pools; the default would lose two of the three arguments."""
+        """Pickle all three arguments, so that the error can cross a process pool."""
         return type(self), (self.key, self.fence, self.highest)
 
 
 def checked_fence(fence: int) -> int:
-    """Return `fence` if it is one.
+    """Validate a fencing token.
 
-    Raises `TypeError` for anything but an integer, `None` above all: a lock with several holders has no fence, because no
-    remembered-highest check can tell its holders apart. Raises `ValueError` outside 1 to 2**53 - 1.
+    Args:
+        fence: The fence of a grant.
+
+    Returns:
+        The fence, unchanged.
+
+    Raises:
+        TypeError: The fence is not an integer. A lock with several holders has the fence None, because comparing with the
+            highest fence cannot tell its holders apart.
+        ValueError: The fence is outside 1 to 2**53 - 1.
     """
     if isinstance(fence, bool) or not isinstance(fence, int):
         raise TypeError(
-            f"a fence is an integer, not {fence!r}; a lock with several holders has none"
+            f"a fence must be an integer, not {fence!r}; a lock with several holders has none"
         )
     if not 1 <= fence <= wire.INTEGER_MAX:
-        raise ValueError(f"a fence is between 1 and {wire.INTEGER_MAX}, not {fence}")
+        raise ValueError(f"a fence must be between 1 and {wire.INTEGER_MAX}, not {fence}")
     return fence
 
 
 def checked_keys(keys: str | Sequence[str]) -> tuple[str, ...]:
-    """Return the distinct keys in the order of their bytes.
+    """Validate, deduplicate and sort lock keys.
 
-    The order is the same for everybody, so two writers with overlapping keys cannot wait for each other in a circle.
-    Raises `TypeError` or `ValueError` for what is not a key (1 to 512 bytes of UTF-8 without control characters).
+    Args:
+        keys: One key or several.
+
+    Returns:
+        The distinct keys in byte order. All writers lock in this order, so overlapping keys cannot deadlock.
+
+    Raises:
+        TypeError: A key is not a string.
+        ValueError: There are no keys or too many, or a key is not 1 to 512 bytes of UTF-8 without control characters.
     """
     listed = [keys] if isinstance(keys, str) else list(keys)
     if not 1 <= len(listed) <= wire.KEYS_PER_ACQUIRE_MAX:
         raise ValueError(f"1 to {wire.KEYS_PER_ACQUIRE_MAX} keys are needed, not {len(listed)}")
     for key in listed:
         if not isinstance(key, str):
-            raise TypeError(f"a key is a string, not {key!r}")
+            raise TypeError(f"a key must be a string, not {key!r}")
         try:
             length = len(key.encode())
         except UnicodeEncodeError:
-            raise ValueError("a key is valid Unicode text") from None
+            raise ValueError("a key must be valid Unicode text") from None
         if not 1 <= length <= wire.KEY_BYTES_MAX:
-            raise ValueError(f"a key has 1 to {wire.KEY_BYTES_MAX} bytes, not {length}")
+            raise ValueError(f"a key must have 1 to {wire.KEY_BYTES_MAX} bytes, not {length}")
         if any(unicodedata.category(character) == "Cc" for character in key):
-            raise ValueError("a key contains no control characters")
+            raise ValueError("a key must not contain control characters")
     return tuple(sorted(set(listed), key=str.encode))
 
 
 @contextmanager
 def refusals_told(on_refused: Callable[[Stale], object] | None) -> Iterator[None]:
-    """Call `on_refused` with a `Stale` that passes by. A callback that fails is logged: the refusal is what the caller must see."""
+    """Report a `Stale` raised in the block to a callback, then re-raise it.
+
+    Args:
+        on_refused: The callback, or None. Its own exceptions are logged, so that they do not hide the refusal.
+    """
     try:
         yield
     except Stale as stale:
@@ -131,20 +153,30 @@ def refusals_told(on_refused: Callable[[Stale], object] | None) -> Iterator[None
 
 
 class MemoryGuard:
-    """The guard without a database: correct between the threads of one process, and forgotten with it.
+    """A thread-safe fence guard that keeps its floors in the memory of one process.
 
-    For tests, and as the executable definition of what every other guard does. It keeps one number for each key that it has
-    ever seen, so it is no home for a resource with endlessly many keys.
+    It serves for tests and as the reference for the other guards. It never forgets a key, so it does not suit an unbounded
+    number of keys.
+
+    Args:
+        on_refused: Called with every `Stale`, in the refused thread.
     """
 
     def __init__(self, *, on_refused: Callable[[Stale], object] | None = None) -> None:
-        """`on_refused` is called with each refusal, in the thread that is refused."""
         self._on_refused = on_refused
         self._floors: dict[str, int] = {}
         self._mutex = threading.Lock()
 
     def raise_floor(self, keys: str | Sequence[str], fence: int) -> None:
-        """Move the floor of every key up to `fence`, or raise `Stale` and move none."""
+        """Record `fence` as the highest seen for all keys, unless it is stale.
+
+        Args:
+            keys: The locked key or keys.
+            fence: The fence of the grant.
+
+        Raises:
+            Stale: A key has a higher floor. No floor was changed.
+        """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
         with refusals_told(self._on_refused), self._mutex:
@@ -155,6 +187,13 @@ class MemoryGuard:
             self._floors.update(dict.fromkeys(wanted, fence))
 
     def highest(self, key: str) -> int | None:
-        """Return the highest fence seen for `key`; None if it was never presented."""
+        """Look up the highest fence seen for a key.
+
+        Args:
+            key: The lock key.
+
+        Returns:
+            The fence, or None for an unknown key.
+        """
         with self._mutex:
             return self._floors.get(key)

@@ -1,6 +1,6 @@
 """A fence guard for connections of psycopg, sqlite3 and similar drivers.
 
-The rule is that of every guard: `raise_floor` is the FIRST statement of the transaction that it protects, on the same connection.
+`raise_floor` must be the first statement of the transaction that it protects, on the same connection.
 
     guard = DbapiGuard(psycopg)
     with psycopg.connect(...) as connection, connection.transaction():
@@ -29,36 +29,51 @@ if TYPE_CHECKING:
 __all__ = ["DRIVERS", "Connection", "Cursor", "DbapiGuard", "Driver"]
 
 DRIVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "sqlite3": "sqlite"}
-"""The drivers with which the guard is tested, and what they connect to."""
+"""The SQL dialect of each supported DB-API driver, by module name."""
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)?", re.ASCII)
 
 
 class Driver(Protocol):
-    """A module of PEP 249."""
+    """A DB-API (PEP 249) driver module, such as `sqlite3` or `psycopg`."""
 
     @property
     def __name__(self) -> str: ...
     @property
-    def paramstyle(self) -> str: ...
+    def paramstyle(self) -> str:
+        """The driver's placeholder style for SQL parameters."""
 
 
 class Cursor(Protocol):
-    """What a guard uses of a cursor."""
+    """The DB-API cursor methods that a fence guard uses."""
 
-    def execute(self, statement: Any, parameters: Any, /) -> object: ...
-    def fetchall(self) -> list[Any]: ...
-    def close(self) -> object: ...
+    def execute(self, statement: Any, parameters: Any, /) -> object:
+        """Execute a SQL statement."""
+    def fetchall(self) -> list[Any]:
+        """Return all rows of the last statement."""
+    def close(self) -> object:
+        """Close the cursor."""
 
 
 class Connection(Protocol):
-    """What a guard uses of a connection."""
+    """The DB-API connection method that a fence guard uses."""
 
-    def cursor(self) -> Any: ...
+    def cursor(self) -> Any:
+        """Open a database cursor."""
 
 
 class DbapiGuard:
-    """Refuses stale fences in the transactions of one database."""
+    """A guard that refuses stale fences in the transactions of a DB-API connection.
+
+    Args:
+        driver: The driver module that creates the connections.
+        table: The name of the fence table, optionally with its schema. `create` creates it.
+        on_refused: Called with every `Stale`.
+
+    Raises:
+        NotImplementedError: The driver is not in `DRIVERS`.
+        ValueError: The table name is invalid.
+    """
 
     def __init__(
         self,
@@ -67,29 +82,40 @@ class DbapiGuard:
         table: str = "fences",
         on_refused: Callable[[Stale], object] | None = None,
     ) -> None:
-        """`driver`: the module that made the connections. `table`: the guard's table, plain or with its schema (`create` makes
-        it). `on_refused` is called with each refusal. Raises `NotImplementedError` for a driver that nobody has tried.
-        """
         dialect = DRIVERS.get(driver.__name__)
         if dialect is None:
             raise unsupported(driver.__name__)
         if not _NAME.fullmatch(table):
-            raise ValueError(f"a table is named by letters, digits and underscores, not {table!r}")
+            raise ValueError(f"a table name must be letters, digits and underscores, not {table!r}")
         self._dialect = dialect
         self._paramstyle = driver.paramstyle
         self._table = table
         self._on_refused = on_refused
 
     def create(self, connection: Connection) -> None:
-        """Create the guard's table if it is missing. In PostgreSQL two that do so at once can disturb each other: do it when you
-        create your own tables."""
+        """Create the fence table if it is missing.
+
+        Concurrent calls can conflict on PostgreSQL, so call this where you create your own tables.
+
+        Args:
+            connection: A connection to the protected database.
+        """
         self._floors(connection).execute(f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {})
 
     def raise_floor(self, connection: Connection, keys: str | Sequence[str], fence: int) -> None:
-        """Move the floor of every key up to `fence`, or raise `Stale` and move none.
+        """Record `fence` as the highest seen for all keys, unless it is stale.
 
-        An equal fence passes: it is the same holder again, or (shared mode) another reader of the same phase. Raises `TypeError`
-        for no fence at all and for an asynchronous connection, and `RuntimeError` for one that commits by itself.
+        An equal fence passes: it belongs to the same holder or, in shared mode, to another reader of the same phase.
+
+        Args:
+            connection: The connection whose transaction will make the protected writes.
+            keys: The locked key or keys.
+            fence: The fence of the grant.
+
+        Raises:
+            Stale: A key has a higher floor. No floor was changed.
+            TypeError: The fence is None, or the connection is asynchronous.
+            RuntimeError: The connection is in autocommit mode.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
@@ -97,7 +123,15 @@ class DbapiGuard:
             self._floors(connection).raise_all(wanted, fence)
 
     def highest(self, connection: Connection, key: str) -> int | None:
-        """Return the highest fence seen for `key`; None if it was never presented."""
+        """Look up the highest fence seen for a key.
+
+        Args:
+            connection: A connection to the protected database.
+            key: The lock key.
+
+        Returns:
+            The fence, or None for an unknown key.
+        """
         return self._floors(connection).highest(key)
 
     def _floors(self, connection: Connection) -> Floors:

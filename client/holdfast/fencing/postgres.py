@@ -1,6 +1,6 @@
 """A PostgreSQL trigger that refuses stale writes of code that does not use a guard.
 
-The rule: a table with the trigger accepts no INSERT, UPDATE or DELETE from a transaction that has not set its fence, or whose
+A table with the trigger accepts no INSERT, UPDATE or DELETE from a transaction that has not set its fence, or whose
 fence is lower than the floor of the row's key. The trigger raises the floor as `raise_floor` does, and locks it until the
 transaction ends. The transaction sets its fence once, in a setting that ends with it:
 
@@ -13,7 +13,7 @@ pass a setting of the session on to the next worker.
 Why a guard as well: the trigger refuses late writers only from the first write on, `raise_floor` from before the first outside
 call.
 
-It generates SQL and reads errors. It knows no library: any connection will do, and the DDL is text for your migrations.
+This module only generates SQL and decodes errors. It imports no driver, and the DDL is plain text for your migrations.
 """
 
 from __future__ import annotations
@@ -42,31 +42,48 @@ __all__ = [
 ]
 
 SETTING: Final = "holdfast.fence"
-"""The setting in which a transaction says its fence."""
+"""The PostgreSQL setting through which a transaction presents its fence."""
 
 STALE: Final = "LF001"
 """The SQLSTATE of a refused fence. Classes that begin with I to Z are the implementation's (SQL standard, part 2)."""
 NO_FENCE: Final = "LF002"
-"""The SQLSTATE of a write that presented no fence, or something that is none."""
+"""The SQLSTATE of a write with a missing or invalid fence."""
 
 TRIGGER: Final = "zz_holdfast_fence"
-"""PostgreSQL fires the triggers of one kind by name: this one sees the row as the others have left it."""
+"""The trigger's name; PostgreSQL fires triggers alphabetically, so the `zz_` prefix lets it see the final row."""
 
 IDENTIFIER_BYTES_MAX: Final = 63
-"""PostgreSQL cuts longer names silently, and two cut names can be one."""
+"""Maximum length of a PostgreSQL identifier; longer ones are silently truncated and may collide."""
 
 
 def fences_ddl(*, schema: str = "public", fences: str = "fences") -> str:
-    """Return the SQL that creates the guard's table if it is missing; `SqlGuard` and `DbapiGuard` use the same one."""
+    """Generate the SQL that creates the fence table, which the trigger shares with `SqlGuard` and `DbapiGuard`.
+
+    Args:
+        schema: The schema of the table.
+        fences: The name of the table.
+
+    Returns:
+        A CREATE TABLE IF NOT EXISTS statement.
+    """
     return f"CREATE TABLE IF NOT EXISTS {_qualified(schema, fences)} {COLUMNS};\n"
 
 
 def trigger_ddl(table: str, *, key: str, schema: str = "public", fences: str = "fences") -> str:
-    """Return the SQL that puts the trigger on `table`; running it again replaces the trigger.
+    """Generate the SQL that installs or replaces the fencing trigger on a table.
 
-    `key`: how a row names its lock, with columns in braces: `"payments/{customer}/collect"`, or `"{lock_key}"` for a column that
-    holds it. An UPDATE that changes the key needs the fence for both. `fences`: the guard's table, in the same `schema`. Execute
-    it without parameters. Raises `ValueError` for a template without columns, and for names that PostgreSQL would cut.
+    Args:
+        table: The table to protect.
+        key: The template of a row's lock key, with columns in braces: `"payments/{customer}/collect"` or `"{lock_key}"`. An
+            UPDATE that changes the key is checked against both keys.
+        schema: The schema of both tables.
+        fences: The name of the fence table.
+
+    Returns:
+        SQL statements to execute without parameters.
+
+    Raises:
+        ValueError: The template has no column, or a name is too long for PostgreSQL.
     """
     target, floors = _qualified(schema, table), _qualified(schema, fences)
     check = _qualified(schema, f"holdfast_raise_{fences}")
@@ -77,7 +94,7 @@ CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS $hol
 BEGIN
   IF TG_OP = 'TRUNCATE' THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
-      MESSAGE = 'a fenced table is not truncated: no fence covers all of its keys',
+      MESSAGE = 'a fenced table cannot be truncated: no fence covers all of its keys',
       HINT = 'The owner of the table can disable the trigger {TRIGGER}.';
   END IF;
   IF TG_OP = 'DELETE' THEN
@@ -99,7 +116,15 @@ CREATE TRIGGER {TRIGGER}_truncate BEFORE TRUNCATE ON {target}
 
 
 def drop_trigger_ddl(table: str, *, schema: str = "public") -> str:
-    """Return the SQL that takes the trigger off `table` again. Functions stay: other tables may use them."""
+    """Generate the SQL that removes the fencing trigger from a table.
+
+    Args:
+        table: The protected table.
+        schema: The schema of the table.
+
+    Returns:
+        DROP TRIGGER statements. The functions stay, because other tables may use them.
+    """
     target = _qualified(schema, table)
     return (
         f"DROP TRIGGER IF EXISTS {TRIGGER} ON {target};\n"
@@ -108,11 +133,17 @@ def drop_trigger_ddl(table: str, *, schema: str = "public") -> str:
 
 
 def present(connection: Connection, fence: int) -> None:
-    """Say the fence of the transaction that `connection` (psycopg, or SQLAlchemy's `connection.connection`) is in, or begins.
+    """Set the fence that the trigger checks for the rest of the current transaction.
 
-    It ends with the transaction. A transaction under two grants says the other fence before it writes the other's rows. Raises
-    `TypeError` for no fence at all: a lock with several holders has none, and its rows cannot have the trigger; and for an
-    asynchronous connection.
+    A transaction under two grants presents each fence before it writes that grant's rows.
+
+    Args:
+        connection: A psycopg connection, or SQLAlchemy's `connection.connection`.
+        fence: The fence of the grant.
+
+    Raises:
+        TypeError: The connection is asynchronous, or the fence is None. A lock with several holders has no fence, so its
+            rows cannot use the trigger.
     """
     fence = checked_fence(fence)
     refuse_async(connection)
@@ -122,9 +153,15 @@ def present(connection: Connection, fence: int) -> None:
 
 
 def stale_of(error: BaseException) -> Stale | None:
-    """Return what the trigger refused as a `Stale`, or None if `error` (psycopg's, or SQLAlchemy's around it) is another.
+    """Convert a database error from the fencing trigger into a `Stale`.
 
-    The transaction is over in any case: PostgreSQL has rolled back what it did.
+    PostgreSQL has aborted the transaction in either case.
+
+    Args:
+        error: An error from psycopg, or SQLAlchemy's wrapper around one.
+
+    Returns:
+        The `Stale`, or None if the error has another cause.
     """
     diagnosis = getattr(getattr(error, "orig", None) or error, "diag", None)
     if diagnosis is None or getattr(diagnosis, "sqlstate", None) != STALE:
@@ -144,12 +181,12 @@ DECLARE
 BEGIN
   IF said IS NULL THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
-      MESSAGE = 'this table is fenced, and the transaction has not said its fence',
+      MESSAGE = 'this table is fenced, and the transaction has not set its fence',
       HINT = 'SET LOCAL {SETTING} = ''...'' with the fence of the grant. A lock with several holders has none.';
   END IF;
   IF said !~ '^[1-9][0-9]{{0,15}}$' OR said::bigint > {wire.INTEGER_MAX} THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
-      MESSAGE = 'what {SETTING} says is no fence: an integer between 1 and {wire.INTEGER_MAX} is needed';
+      MESSAGE = '{SETTING} is not a valid fence: an integer between 1 and {wire.INTEGER_MAX} is needed';
   END IF;
   IF wanted IS NULL OR wanted = '' THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
@@ -173,7 +210,7 @@ $holdfast$;"""  # noqa: S608 - identifiers are quoted, and everything else is ou
 
 
 def _key_expression(template: str, row: str) -> str:
-    """The template as SQL over `row`. `||` gives null if any part is null, which the check refuses."""
+    """Translate a key template into a SQL expression over `row`; a null column gives null, which the trigger refuses."""
     pieces = []
     columns = 0
     for literal, column, spec, conversion in string.Formatter().parse(template):
@@ -182,30 +219,34 @@ def _key_expression(template: str, row: str) -> str:
         if column is not None:
             if not column or spec or conversion:
                 raise ValueError(
-                    f"a key names columns as {{column}}, and nothing more: {template!r}"
+                    f"a key template allows only plain {{column}} placeholders: {template!r}"
                 )
             pieces.append(f"nullif({row}.{_quoted(column)}::text, '')")
             columns += 1
     if not columns:
-        raise ValueError(f"a key names at least one column in braces: {template!r}")
+        raise ValueError(f"a key template needs at least one column in braces: {template!r}")
     return "(" + " || ".join(pieces) + ")"
 
 
 def _qualified(schema: str, name: str) -> str:
-    """With its schema, always: otherwise a temporary table of the same name would be asked instead."""
+    """Quote a name with its schema, so that a temporary table of the same name cannot shadow it."""
     return f"{_quoted(schema)}.{_quoted(name)}"
 
 
 def _quoted(name: str) -> str:
     if not 1 <= len(name.encode()) <= IDENTIFIER_BYTES_MAX:
         raise ValueError(
-            f"PostgreSQL keeps 1 to {IDENTIFIER_BYTES_MAX} bytes of a name: {name!r} does not fit"
+            f"a PostgreSQL name must have 1 to {IDENTIFIER_BYTES_MAX} bytes: {name!r} does not fit"
         )
     return '"' + _plain(name).replace('"', '""') + '"'
 
 
 def _plain(text: str) -> str:
-    """`$` would end the quoting of a function's body, `\\` begins an escape under old settings, `%` is a driver's placeholder."""
+    """Return `text` if it is safe to embed in the trigger's SQL, or raise `ValueError`.
+
+    `$` would end the function body's quoting, a backslash starts an escape under old settings, and `%` is a driver
+    placeholder.
+    """
     if set(text) & set("$\\%\0"):
-        raise ValueError(f"names and keys are without $, %, \\ and NUL here: {text!r}")
+        raise ValueError(f"names and keys must not contain $, %, \\ or NUL: {text!r}")
     return text

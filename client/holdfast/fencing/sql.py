@@ -1,7 +1,6 @@
-"""A fence guard for SQLAlchemy, for your own SQL tables: one small table beside them, checked in the transaction that writes
-them.
+"""A fence guard for SQLAlchemy, which checks a small fence table in the transaction that writes your tables.
 
-The rule: `raise_floor` is the FIRST statement of the transaction that it protects, on the same connection. It both checks and
+`raise_floor` must be the first statement of the transaction that it protects, on the same connection. It both checks and
 locks: the row of the key stays locked until that transaction ends. So two holders of one key write one after the other, and the
 higher fence wins, whichever arrives first.
 
@@ -43,7 +42,18 @@ __all__ = ["DIALECTS", "SqlGuard", "fences_table", "insert_into"]
 
 
 def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sqlite.Insert:
-    """Return the INSERT of the connection's dialect, which knows ON CONFLICT. Raises `NotImplementedError` for other dialects."""
+    """Build an INSERT that supports ON CONFLICT in the connection's dialect.
+
+    Args:
+        connection: The connection that will execute the statement.
+        table: The target table.
+
+    Returns:
+        The dialect's INSERT construct.
+
+    Raises:
+        NotImplementedError: The database is neither SQLite nor PostgreSQL.
+    """
     name = connection.dialect.name
     if name == "sqlite":
         return sqlite.insert(table)
@@ -53,7 +63,15 @@ def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sql
 
 
 def fences_table(metadata: MetaData, name: str = "fences") -> Table:
-    """Declare the guard's table in `metadata`: `key` (primary key) and `fence`, the highest seen."""
+    """Declare the table in which a guard stores the highest fence of each key.
+
+    Args:
+        metadata: The metadata to add the table to.
+        name: The name of the table.
+
+    Returns:
+        A table with the columns `key` (primary key) and `fence`.
+    """
     return Table(
         name,
         metadata,
@@ -63,44 +81,64 @@ def fences_table(metadata: MetaData, name: str = "fences") -> Table:
 
 
 def _connection_of(given: Connection | Session) -> Connection:
-    """What a session works on: it lends its connection by a method, and a connection has its driver's as an attribute."""
+    """Return the connection of an ORM session, or the argument itself if it is already a connection."""
     refuse_async(given)
     lent = getattr(given, "connection", None)
     return lent() if inspect.ismethod(lent) else given  # type: ignore[return-value]
 
 
 class SqlGuard:
-    """Refuses stale fences in the transactions of one database."""
+    """A guard that refuses stale fences in SQLAlchemy transactions.
+
+    Args:
+        table: The result of `fences_table`, in the same database as the protected tables.
+        on_refused: Called with every `Stale`.
+    """
 
     def __init__(
         self, table: Table, *, on_refused: Callable[[Stale], object] | None = None
     ) -> None:
-        """`table` comes from `fences_table`, in the database of the tables that it protects. `on_refused` is called with each
-        refusal."""
         self._table = table
         self._on_refused = on_refused
 
     def raise_floor(
         self, connection: Connection | Session, keys: str | Sequence[str], fence: int
     ) -> None:
-        """Move the floor of every key up to `fence`, or raise `Stale` and move none.
+        """Record `fence` as the highest seen for all keys, unless it is stale.
 
-        An equal fence passes: it is the same holder again, or (shared mode) another reader of the same phase. Raises `TypeError`
-        for no fence at all and for an asynchronous connection, `NotImplementedError` for a database other than SQLite and
-        PostgreSQL, and `RuntimeError` for a connection that commits by itself.
+        An equal fence passes: it belongs to the same holder or, in shared mode, to another reader of the same phase.
+
+        Args:
+            connection: The connection or session whose transaction will make the protected writes.
+            keys: The locked key or keys.
+            fence: The fence of the grant.
+
+        Raises:
+            Stale: A key has a higher floor. No floor was changed.
+            TypeError: The fence is None, or the connection is asynchronous.
+            NotImplementedError: The database is neither SQLite nor PostgreSQL.
+            RuntimeError: The connection is in autocommit mode.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
         connection = _connection_of(connection)
         floors = self._floors(connection)
-        # Of an asynchronous driver the one is SQLAlchemy's wrapper around the other, and each knows a part.
+        # With an asynchronous driver, SQLAlchemy's adapter and the driver's connection each hold part of the state.
         raw = connection.connection
         parts = (raw.dbapi_connection, raw.driver_connection)
         with refusals_told(self._on_refused), within_transaction(*parts):
             floors.raise_all(wanted, fence)
 
     def highest(self, connection: Connection | Session, key: str) -> int | None:
-        """Return the highest fence seen for `key`; None if it was never presented."""
+        """Look up the highest fence seen for a key.
+
+        Args:
+            connection: A connection or session of the protected database.
+            key: The lock key.
+
+        Returns:
+            The fence, or None for an unknown key.
+        """
         return self._floors(_connection_of(connection)).highest(key)
 
     def _floors(self, connection: Connection) -> Floors:

@@ -1,6 +1,6 @@
-"""The SQL of a guard, shared by all libraries that send it: the statements, and their order.
+"""The SQL statements that all database fence guards share.
 
-The rule: one statement decides for a key, never a read and then a write. If no row comes back, the WHERE of the update refused
+One statement decides for a key, never a read and then a write. If no row comes back, the WHERE of the update refused
 it. The conflicting row is locked first, so the comparison sees what its last writer committed. Of several keys all or none are
 moved, on each database in its own way:
 
@@ -8,7 +8,7 @@ moved, on each database in its own way:
 * SQLite: one statement for all of them. No savepoint: Python's driver begins a transaction only at the first INSERT, and a
   savepoint outside a transaction IS one. Releasing it would commit the floors and unlock them before anything is written.
 
-It knows no connection: `execute` is a port that sends a statement and returns its rows.
+The caller supplies `execute`, which sends a statement and returns its rows.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ DIALECTS: Final = ("postgresql", "sqlite")
 
 Parameters = Mapping[str, object] | Sequence[object]
 Execute = Callable[[str, Mapping[str, object]], Sequence[Sequence[Any]]]
-"""Sends a template (`{table}` and parameters in braces) with named values, and returns every row."""
+"""A function that runs a SQL template (`{table}` and parameters in braces) with named values and returns all rows."""
 
 COLUMNS: Final = (
     f"(key VARCHAR({wire.KEY_BYTES_MAX}) PRIMARY KEY, fence BIGINT NOT NULL CHECK (fence >= 1))"
 )
-"""The guard's table, for CREATE TABLE."""
+"""The column definitions of the fence table, for CREATE TABLE."""
 
 _RAISE_ONE: Final = (
     "INSERT INTO {table} AS floors (key, fence) VALUES ({key}, {fence}) "
@@ -64,7 +64,7 @@ _RELEASE: Final = "RELEASE SAVEPOINT holdfast_floors"
 
 
 def unsupported(database: str) -> NotImplementedError:
-    """The error for a database that nobody has tried."""
+    """Build the error for a database that the fence guard does not support."""
     return NotImplementedError(
         f"the fence guard runs on {' and '.join(DIALECTS)}, not on {database}"
     )
@@ -72,13 +72,13 @@ def unsupported(database: str) -> NotImplementedError:
 
 @dataclass(frozen=True, slots=True)
 class Floors:
-    """The floors of one database, as one of `DIALECTS` speaks about them."""
+    """An accessor for the table that stores the highest fence (the floor) of each key."""
 
     dialect: str
     execute: Execute
 
     def raise_all(self, keys: Sequence[str], fence: int) -> None:
-        """Move the floors of `keys` (checked, in order) up to `fence`, or raise `Stale` and move none."""
+        """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
         if len(keys) == 1:
             self._raise_one(keys[0], fence)
         elif self.dialect == "sqlite":
@@ -87,7 +87,7 @@ class Floors:
             self._raise_in_savepoint(keys, fence)
 
     def highest(self, key: str) -> int | None:
-        """The highest fence seen for `key`; None if it was never presented."""
+        """Return the highest fence seen for `key`, or None for an unknown key."""
         rows = self.execute(_HIGHEST, {"key": key})
         return int(rows[0][0]) if rows else None
 
@@ -96,9 +96,10 @@ class Floors:
             raise Stale(key, fence, self.highest(key) or fence)
 
     def _raise_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
-        """A refusal at the second key must undo the first, also for a caller that catches `Stale` and commits.
+        """Update the fences of several keys atomically, inside a PostgreSQL savepoint.
 
-        Any other error leaves the transaction broken, as an error in PostgreSQL does: only the caller can roll it back.
+        A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. Any other error
+        aborts the transaction, which the caller must roll back.
         """
         self.execute(_SAVEPOINT, {})
         try:
@@ -111,7 +112,7 @@ class Floors:
         self.execute(_RELEASE, {})
 
     def _raise_together(self, keys: Sequence[str], fence: int) -> None:
-        """SQLite has one writer, so what the statement sees at its start is what it changes: all rows come back, or none."""
+        """Update the fences of several keys in one SQLite statement, which is atomic because SQLite has a single writer."""
         names = {f"key_{number}": key for number, key in enumerate(keys)}
         wanted = ", ".join(f"({{{name}}})" for name in names)
         template = _RAISE_TOGETHER.replace("{wanted}", wanted)
@@ -123,7 +124,7 @@ class Floors:
 
 
 def returns_rows(template: str) -> bool:
-    """Whether the answer to a statement is rows. A driver cannot always tell: psycopg in a pipeline knows only when it is asked."""
+    """Return whether a SQL statement yields rows, which psycopg cannot report in pipeline mode before a fetch."""
     return template.startswith("SELECT") or "RETURNING" in template
 
 
@@ -161,5 +162,5 @@ def _mark(paramstyle: str, name: str, number: int) -> str:
         "pyformat": f"%({name})s",
     }
     if paramstyle not in marks:
-        raise NotImplementedError(f"parameter style {paramstyle!r} is none of PEP 249")
+        raise NotImplementedError(f"parameter style {paramstyle!r} is not defined by PEP 249")
     return marks[paramstyle]

@@ -1,12 +1,11 @@
-"""cluster.yml, read into a typed configuration, or refused with a sentence that names the file, the path in it, and the value.
+"""Loading and validation of the cluster configuration file, cluster.yml.
 
-Rule: every mistake that can be found before a socket is opened is refused here, so that nothing starts with a bad file. No repr,
-error or log shows a secret. All nodes of a cluster must have the same `cluster`, `nodes`, `limits` and `quotas`, because the
-limits of the lock table decide outcomes, and the replicas would differ. This module does not know the engine, and the environment
-comes in as a parameter.
+Every mistake that can be detected without opening a socket is rejected here, with the file, the setting and the value. No
+repr, error or log line shows a secret. All nodes must have the same `cluster`, `nodes`, `limits` and `quotas`: limits
+decide the outcome of lock operations, so replicas would diverge otherwise. The environment is passed in as a parameter.
 
-`file` reads the text, `values` single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and `exposure` check the
-sections. `types` has the result.
+`file` parses the YAML and `values` normalizes single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and
+`exposure` validate the sections. `types` defines the result.
 """
 
 from __future__ import annotations
@@ -76,7 +75,10 @@ __all__ = [
 
 
 class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The file as written. `limits` is checked by name against the two dataclasses that own the bounds."""
+    """The schema of cluster.yml, before validation.
+
+    The names under `limits` are checked against the fields of `Limits` and `HttpLimits`.
+    """
 
     cluster: str
     data_dir: str
@@ -101,14 +103,15 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         return f"ClusterFile(cluster={self.cluster!r})"
 
 
-FILE: Final = ClusterFile
-"""For the page that describes the file (`page`)."""
 
 
 def load(path: Path, environ: Mapping[str, str]) -> ClusterConfig:
-    """Read and check `path`. `HOLDFAST_SECRET` or `HOLDFAST_SECRET_FILE` in `environ` replaces the file's secret.
+    """Read and validate the configuration file at `path`.
 
-    Raises `ConfigError`, and nothing else, for whatever is wrong with the file or a file that it names.
+    `HOLDFAST_SECRET` or `HOLDFAST_SECRET_FILE` in `environ` overrides the secret in the file.
+
+    Raises:
+        ConfigError: The file, or a file that it names, is unreadable or invalid. No other error is raised.
     """
     text = config_file.read(path)
     try:
@@ -141,14 +144,14 @@ def _load(path: Path, text: str, environ: Mapping[str, str]) -> ClusterConfig:
         exposure.require_loopback(
             path, nodes, secret=secret is not None, access=may_call is not None
         )
-    warnings += config_nodes.warnings(nodes)
+    warnings += config_nodes.topology_warnings(nodes)
     warnings += exposure.warnings(
         nodes,
         insecure=insecure,
         tls=written.http_tls is not None,
         access=may_call is not None,
     )
-    # Well known on purpose: it keeps two clusters on one machine from mixing up their peers, and protects from nobody.
+    # Public on purpose: this secret only keeps two clusters on one machine from connecting to each other.
     well_known = Secret(f"holdfast loopback {written.cluster}".encode())
     return ClusterConfig(
         file=path,
@@ -159,7 +162,7 @@ def _load(path: Path, text: str, environ: Mapping[str, str]) -> ClusterConfig:
         nodes=nodes,
         timing=timing,
         snapshots=bounds.snapshots(path, written.snapshots),
-        machine_limits=dataclasses.replace(machine_limits, quotas=quotas.counted),
+        machine_limits=dataclasses.replace(machine_limits, quotas=quotas.replicated),
         http_limits=http_limits,
         rates=quotas.rates,
         quota_labels=quotas.labels,
@@ -181,15 +184,15 @@ def _data_dir(path: Path, written: str) -> tuple[Path, list[str]]:
     named_so = path.parent / written
     if written.startswith("~") and named_so.is_dir():
         warning = (
-            f"data_dir: {str(named_so)!r} is used, because the data is there: earlier versions took ~ for the name of a folder. "
-            f"Stop the nodes of this machine and move it to {str(Path(written).expanduser())!r}"
+            f"data_dir: using the existing data in {str(named_so)!r}, because earlier versions did not expand ~. Stop "
+f"the nodes of this machine and move it to {str(Path(written).expanduser())!r}"
         )
         return named_so.resolve(), [warning]
     return Path(_file_name(path, "$.data_dir", written, path.parent)).resolve(), []
 
 
 def _file_name(path: Path, where: str, written: str, below: Path | None = None) -> str:
-    """With the home folder in place of `~`."""
+    """Expand `~` in a configured path and resolve it against `base_dir`."""
     try:
         return str(small_files.path_of(written, below))
     except ValueError as error:
@@ -197,7 +200,7 @@ def _file_name(path: Path, where: str, written: str, below: Path | None = None) 
 
 
 def _tls(path: Path, where: str, written: TlsFile | None) -> TlsSettings | None:
-    """The form only: the files of another machine's node are not here (`ClusterConfig.check_certificates`)."""
+    """Validate the TLS file names without reading the files, which may be on another machine."""
     if written is None:
         return None
     for name in TlsFile.__struct_fields__:
@@ -231,7 +234,7 @@ def _access(path: Path, written: ClusterFile) -> Access | None:
 
 
 def _http_tls(path: Path, written: HttpTlsFile | None) -> HttpTls | None:
-    """The form only, as `_tls`."""
+    """Validate the `http_tls` section without reading its files."""
     if written is None:
         return None
     try:

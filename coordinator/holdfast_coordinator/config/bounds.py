@@ -1,6 +1,6 @@
-"""`timing`, `snapshots`, `limits` and `format_level_max` of cluster.yml: numbers, and their ranges.
+"""Range checks for `timing`, `snapshots`, `limits` and `format_level_max` in cluster.yml.
 
-Rule: the lock table's own `Limits` check what it accepts. Here are only the ranges for other reasons.
+The lock table's `Limits` validates its own constraints; this module adds those of Raft and of the clients.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ELECTION_PER_HEARTBEAT_MIN: Final = 3
-"""Election times are longer than so many heartbeats: one may be lost and the next be late, and nobody calls an election."""
+"""The election timeout must exceed this many heartbeats, so one lost and one late heartbeat cause no election."""
 
 KEYS_PER_ACQUIRE_CEILING: Final = 256
-"""What `keys_per_acquire_max` may be raised to: an acquire of so many keys of 512 bytes still fits into a log entry."""
+"""Highest allowed `keys_per_acquire_max`: this many keys of 512 bytes still fit into one log entry."""
 
 WAIT_MS_MAX_FLOOR: Final = wire.WAIT_MS_MAX
-"""What `wait_ms_max` may not be lowered below: a client asks for so long in one call, and every longer wait would be refused."""
+"""Lowest allowed `wait_ms_max`: clients request waits of this length, which a lower limit would reject."""
 
 HEARTBEAT_MS_MIN: Final = 10
 TIMING_MS_MAX: Final = 60_000
 
 SNAPSHOTS_MAX: Final = 1_000_000
-"""Of each setting of `snapshots`: a journal of a million entries, or of a TiB, is not one that anybody wants to replay."""
+"""Upper bound of each `snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
 
 
 def timing(path: Path, written: TimingFile) -> Timing:
-    """Raises `ConfigError`."""
+    """Validate the heartbeat interval and the election timeouts, or raise `ConfigError`."""
     for name in TimingFile.__struct_fields__:
         value = getattr(written, name)
         if not HEARTBEAT_MS_MIN <= value <= TIMING_MS_MAX:
@@ -50,20 +50,20 @@ def timing(path: Path, written: TimingFile) -> Timing:
     if written.election_ms_min <= ELECTION_PER_HEARTBEAT_MIN * written.heartbeat_ms:
         detail = (
             f"{written.election_ms_min} is not more than {ELECTION_PER_HEARTBEAT_MIN} heartbeats of "
-            f"{written.heartbeat_ms} ms; one that is lost would unseat a healthy leader"
+            f"{written.heartbeat_ms} ms; raise it, or one lost heartbeat would start an election"
         )
         raise ConfigError(path, "$.timing.election_ms_min", detail)
     if written.election_ms_max <= written.election_ms_min:
         detail = (
             f"{written.election_ms_max} is not more than election_ms_min ({written.election_ms_min}); "
-            "nodes that all wait equally long split every vote"
+            "raise it, because equal election timeouts split every vote"
         )
         raise ConfigError(path, "$.timing.election_ms_max", detail)
     return Timing(written.heartbeat_ms, written.election_ms_min, written.election_ms_max)
 
 
 def snapshots(path: Path, written: SnapshotsFile) -> Snapshots:
-    """Raises `ConfigError`."""
+    """Validate the `snapshots` section, or raise `ConfigError`."""
     for name in SnapshotsFile.__struct_fields__:
         value = getattr(written, name)
         if not 1 <= value <= SNAPSHOTS_MAX:
@@ -73,16 +73,16 @@ def snapshots(path: Path, written: SnapshotsFile) -> Snapshots:
 
 
 def format_level(path: Path, value: int) -> int:
-    """Raises `ConfigError`."""
+    """Return the format level if this version supports it, or raise `ConfigError`."""
     if not LOWEST <= value <= HIGHEST:
-        detail = f"{value} is outside {LOWEST} to {HIGHEST}, the levels that this version knows"
+        detail = f"{value} is outside {LOWEST} to {HIGHEST}, the format levels that this version supports"
         raise ConfigError(path, "$.format_level_max", detail)
     return value
 
 
 def limits(path: Path, written: dict[str, Any]) -> tuple[Limits, HttpLimits]:
-    """`limits` names those of the lock table and those of the HTTP side. Raises `ConfigError`."""
-    # Those that are a number; what tenants may use is said under `quotas`.
+    """Validate the `limits` section and split it into lock table limits and HTTP limits."""
+    # Only the integer fields: quotas have their own section.
     machine_names = [f.name for f in dataclasses.fields(Limits) if type(f.default) is int]
     http_names = [f.name for f in dataclasses.fields(HttpLimits)]
     for name, value in written.items():
@@ -109,7 +109,7 @@ def limits(path: Path, written: dict[str, Any]) -> tuple[Limits, HttpLimits]:
         detail = f"{table.keys_per_acquire_max} is outside 1 to {KEYS_PER_ACQUIRE_CEILING}"
         raise ConfigError(path, "$.limits.keys_per_acquire_max", detail)
     if table.wait_ms_max < WAIT_MS_MAX_FLOOR:
-        detail = f"{table.wait_ms_max} is less than {WAIT_MS_MAX_FLOOR}, for which clients wait in one call: it would refuse them"
+        detail = f"{table.wait_ms_max} is less than {WAIT_MS_MAX_FLOOR}, the wait in ms that clients request per call; raise it"
         raise ConfigError(path, "$.limits.wait_ms_max", detail)
     if table.ttl_ms_min > table.ttl_ms_max:
         detail = f"{table.ttl_ms_min} is more than ttl_ms_max ({table.ttl_ms_max})"

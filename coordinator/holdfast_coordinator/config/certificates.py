@@ -1,10 +1,8 @@
-"""A node's certificate: from three files to TLS contexts, tested in the way in which the other side will check them.
+"""Loading, validation and reloading of a node's TLS certificates.
 
-Rule: a certificate that the other nodes would refuse is refused here first, with the file, the reason, and what to do. Both sides
-show a certificate, and callers compare its names (`names_of`) exactly: no wildcards, no common name. Only TLS 1.3, because both
-ends are Holdfast's. No session is resumed, so every connection shows its certificate again.
-
-Not known here: sockets, and callers. OpenSSL checks by the machine's wall clock whether a certificate has expired.
+A certificate that peers would reject is rejected here first, by an in-memory handshake. Peers use mutual TLS and compare
+subject alternative names exactly: no wildcards, no common name. Only TLS 1.3 is allowed, because both ends are Holdfast.
+Session resumption is off, so every connection presents its certificate. OpenSSL checks expiry against the wall clock.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 FLIGHTS_MAX: Final = 4
-"""Messages in both directions of a handshake of TLS 1.3: hello, answer, certificate; one more for what follows."""
+"""Rounds needed to finish a TLS 1.3 handshake: client hello, server hello, client certificate, and one spare."""
 
 _EXPIRED, _NOT_YET_VALID = 10, 9
 _UNKNOWN_CA = frozenset({2, 18, 19, 20, 21})
@@ -40,7 +38,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """PEM files: whom a node trusts, what it shows (chain included), and the key of that, without a passphrase."""
+    """The PEM files for TLS between nodes: trusted CA, certificate chain, and unencrypted private key."""
 
     ca: Path
     certificate: Path
@@ -49,8 +47,12 @@ class CertificateFiles:
 
 @dataclass(frozen=True, slots=True)
 class ServerFiles:
-    """PEM files of HTTPS: the node's certificate for callers (chain included), its key, and the authority of client certificates
-    (None: the node asks for none). `demands`: connections without a client certificate are refused."""
+    """The PEM files of a node's HTTPS listener.
+
+    Attributes:
+        ca: The CA of client certificates. None if the node requests no client certificate.
+        requires_client_certificate: Whether connections without a client certificate are rejected.
+    """
 
     certificate: Path
     key: Path
@@ -59,11 +61,12 @@ class ServerFiles:
 
     @property
     def paths(self) -> tuple[Path, ...]:
+        """The paths of all configured PEM files."""
         return tuple(path for path in (self.certificate, self.key, self.ca) if path is not None)
 
 
 class CertificateError(Exception):
-    """The files cannot be used. `field` is `ca`, `certificate` or `key`; `str()` says which file, why, and what to do."""
+    """A certificate, key or CA file is unusable; `field` names the setting (`ca`, `certificate` or `key`)."""
 
     def __init__(self, field: str, file: Path, detail: str) -> None:
         self.field = field
@@ -73,14 +76,14 @@ class CertificateError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """For the two ends of a connection. Both demand a certificate of the other."""
+    """The mutual TLS contexts for incoming (`acceptor`) and outgoing (`dialer`) peer connections."""
 
     acceptor: ssl.SSLContext
     dialer: ssl.SSLContext
 
 
 def load(files: CertificateFiles, node: str) -> Contexts:
-    """Read the files and check that they are good for `node`. Raises `CertificateError`."""
+    """Build the TLS contexts of `node` from its PEM files, or raise `CertificateError`."""
     texts = {name: read_pem(name, getattr(files, name)) for name in ("ca", "certificate")}
     read_key(files.key)
     contexts = Contexts(
@@ -99,13 +102,13 @@ def load(files: CertificateFiles, node: str) -> Contexts:
 
 
 def names_of(certificate: Mapping[str, Any] | None, kind: str = "DNS") -> frozenset[str]:
-    """The DNS names of a certificate that was verified (as `getpeercert` gives it), in lower case; or its names of another kind."""
+    """Return the lowercase subject alternative names of type `kind` from a `getpeercert` result."""
     entries = (certificate or {}).get("subjectAltName", ())
     return frozenset(value.lower() for each, value in entries if each == kind)
 
 
 def why_refused(error: ssl.SSLCertVerificationError) -> str:
-    """One of a few fixed reasons."""
+    """Map a certificate verification error to one of four fixed reason strings."""
     if error.verify_code in _UNKNOWN_CA:
         return "certificate of an unknown CA"
     if error.verify_code == _EXPIRED:
@@ -116,14 +119,16 @@ def why_refused(error: ssl.SSLCertVerificationError) -> str:
 
 
 def warnings(files: CertificateFiles) -> list[str]:
-    """What works, and is not as it should be. Call it after `load`."""
+    """Return warnings about key permissions and strict verification, for files that loaded successfully."""
     authorities = [read_pem("ca", files.ca)]
     return key_warnings(files.key) + strict_warnings(files.certificate, files.key, authorities)
 
 
 def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) -> list[str]:
-    """Whether clients with strict verification refuse what others accept. `authorities`: PEM blocks to verify with. An authority
-    that is in none of them cannot be checked."""
+    """Return a warning if the certificate passes normal verification but fails strict X.509 verification.
+
+    `authorities` are the PEM texts of the trusted CAs. A certificate signed by none of them cannot be checked.
+    """
     acceptor, dialer = (ssl.SSLContext(side) for side in SIDES)
     load_chain(acceptor, certificate, key)
     dialer.check_hostname = False
@@ -143,7 +148,7 @@ def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) ->
 
 
 def _refusal(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
-    """Why the dialer does not accept the certificate."""
+    """Return why the TLS client rejects the server's certificate, or None if the handshake succeeds."""
     try:
         shake_hands(dialer, acceptor)
     except ssl.SSLCertVerificationError as error:
@@ -152,21 +157,24 @@ def _refusal(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
 
 
 def key_warnings(key: Path) -> list[str]:
+    """Return a warning if the private key file is world-readable."""
     try:
         mode = stat.S_IMODE(key.stat().st_mode)
     except OSError:
-        return []  # `load` says so
+        return []  # reported when the key is loaded
     if mode & stat.S_IROTH:
         return [f"{key}: every user of this machine can read the key (chmod 600)"]
     return []
 
 
 class Reread(Generic[T]):
-    """What was made of some files, for each new connection. Files that were replaced meanwhile are read again; if they cannot be
-    used, what there was before stays, and the log says so once."""
+    """A cache of TLS contexts that reloads them when the certificate files change.
+
+    If the new files are unusable, the previous contexts stay in use and the error is logged once.
+    """
 
     def __init__(self, paths: Sequence[Path], load: Callable[[], T], whose: str) -> None:
-        """`whose`: for the log. Raises `CertificateError`."""
+        """Load the contexts, or raise `CertificateError`; the last argument names their owner in log messages."""
         self._paths = tuple(paths)
         self._load = load
         self._whose = whose
@@ -174,15 +182,15 @@ class Reread(Generic[T]):
         self._made = load()
 
     def contexts(self) -> T:
-        """Costs a call of stat for each file, unless something has changed."""
+        """Return the TLS contexts, reloading them if `stat` shows that a file has changed."""
         stamp = _stamp(self._paths)
         if stamp != self._stamp:
-            # First the stamp, then the files: should they change in between, the next connection reads them again.
+            # Record the versions before reading: if the files change in between, the next connection reloads them.
             self._stamp = stamp
             try:
                 self._made = self._load()
             except CertificateError as error:
-                # No traceback: the sentence is for an operator.
+                # No traceback: the message is for an operator.
                 log.error("%s; %s keeps its former certificate", error, self._whose)  # noqa: TRY400
             else:
                 log.warning("%s has read its new certificate", self._whose)
@@ -190,16 +198,16 @@ class Reread(Generic[T]):
 
 
 class Certificates(Reread[Contexts]):
-    """The contexts for each new connection between nodes."""
+    """The TLS contexts for connections between nodes, reloaded when their files change."""
 
     def __init__(self, files: CertificateFiles, node: str) -> None:
-        """Raises `CertificateError`."""
+        """Load the certificates of `node`, or raise `CertificateError`."""
         paths = (files.ca, files.certificate, files.key)
         super().__init__(paths, lambda: load(files, node), f"node {node}")
 
 
 def _stamp(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
-    """Changes when a file is written or replaced."""
+    """Return the modification time, size and inode of each file, to detect changes."""
     return tuple(_stamp_of(path) for path in paths)
 
 
@@ -212,7 +220,7 @@ def _stamp_of(path: Path) -> tuple[int, int, int] | None:
 
 
 def read_pem(field: str, path: Path) -> str:
-    """The PEM blocks of a file. Raises `CertificateError`."""
+    """Return the PEM blocks of a file, or raise `CertificateError`."""
     try:
         return pem_files.blocks(path)
     except PemError as error:
@@ -220,34 +228,34 @@ def read_pem(field: str, path: Path) -> str:
 
 
 def read_key(path: Path) -> None:
-    """Check that there is a private key, without a passphrase. Raises `CertificateError`."""
+    """Raise `CertificateError` unless the file contains an unencrypted private key."""
     text = read_pem("key", path)
     if "PRIVATE KEY-----" not in text:
         raise CertificateError("key", path, "holds no private key in PEM form")
     if "ENCRYPTED" in text:
-        detail = "is protected by a passphrase, which nobody can type at a start; give a key without one (chmod 600)"
+        detail = "is protected by a passphrase, which a node cannot prompt for; use an unencrypted key (chmod 600)"
         raise CertificateError("key", path, detail)
 
 
 def _context(protocol: int, files: CertificateFiles, texts: dict[str, str]) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Names of nodes are no host names (they may hold `_`, or look like an address), and wildcards must not count:
-    # `names_of` is compared instead, by both sides, before anything is said.
+    # Node names are not host names (they may contain `_`, or look like an address), and wildcards must not match. Instead, both
+    # sides compare the subject alternative names before sending any data.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0
-    # Only this CA: whatever the machine trusts otherwise is none of the cluster's.
+    # Trust only the cluster's CA, not the system trust store.
     add_ca(context, "ca", files.ca, texts["ca"])
-    # Into a context of its own: this one must not trust what it shows.
+    # Parse the certificate in a throwaway context: the real one must not trust its own certificate as a CA.
     add_ca(ssl.SSLContext(protocol), "certificate", files.certificate, texts["certificate"])
     load_chain(context, files.certificate, files.key)
     return context
 
 
 def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """What `context` shows. Raises `CertificateError`."""
+    """Load a certificate chain and its key into `context`, or raise `CertificateError`."""
     try:
         pem_files.load_chain(context, certificate, key)
     except PemError as error:
@@ -256,7 +264,7 @@ def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 
 def add_ca(context: ssl.SSLContext, field: str, path: Path, text: str) -> None:
-    """Whom `context` trusts. Raises `CertificateError`."""
+    """Make `context` trust the CA certificates in `text`, or raise `CertificateError`."""
     try:
         context.load_verify_locations(cadata=text)
     except ssl.SSLError as error:
@@ -267,7 +275,7 @@ def add_ca(context: ssl.SSLContext, field: str, path: Path, text: str) -> None:
 def shake_hands(
     dialer_context: ssl.SSLContext, acceptor_context: ssl.SSLContext
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Both ends of a connection in memory, dialer first, after each has verified what the other shows. Raises `ssl.SSLError`."""
+    """Run a TLS handshake in memory and return the client and server ends, or raise `ssl.SSLError`."""
     to_acceptor, to_dialer = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialer = dialer_context.wrap_bio(to_dialer, to_acceptor)
     acceptor = acceptor_context.wrap_bio(to_acceptor, to_dialer, server_side=True)
@@ -278,7 +286,7 @@ def shake_hands(
 
 
 def _try_out(contexts: Contexts, files: CertificateFiles) -> frozenset[str]:
-    """Shake hands with ourselves: each end verifies what the other will show. The names in it."""
+    """Verify the node's certificate in a handshake with itself and return its DNS names."""
     try:
         _, acceptor = shake_hands(contexts.dialer, contexts.acceptor)
     except ssl.SSLCertVerificationError as error:

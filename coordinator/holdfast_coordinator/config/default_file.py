@@ -1,7 +1,7 @@
-"""The first configuration: three nodes on this machine, in the commented `cluster.yml` of this package.
+"""The default configuration: three local nodes, defined by the `cluster.yml` shipped in this package.
 
-Rule: there is one such text. `holdfast config init` writes it for people to change; `holdfast up` writes a copy to the data
-folder if there is no other configuration. Both give the same cluster, on the same data.
+`holdfast config init` writes the file for editing. `holdfast up` copies it into the data directory if there is no other
+configuration. Both describe the same cluster and use the same data.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _DATA_DIR: Final = "data_dir: ./data"
-"""As it stands in the text."""
+"""The `data_dir` line of the default configuration file."""
 
 
 def write(path: Path) -> None:
-    """The text, as a new file. Raises FileExistsError, and what else can go wrong with files."""
+    """Write the default configuration to a new file; raise `FileExistsError` if `path` exists."""
     with path.open("x", encoding="utf-8") as file:
         file.write(_text())
 
 
 def kept_with_data(folder: Path) -> Path:
-    """The configuration of the cluster whose data is in `folder`: written if it is not there yet. Raises OSError."""
+    """Return the path of cluster.yml in a data directory, writing the default configuration if it is missing."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cluster.yml"
     if not path.exists():

@@ -1,7 +1,6 @@
-"""Whether other machines can reach a node, and whether it is protected: by a secret, by `access`, by `http_tls`.
+"""Security checks for nodes that listen on non-loopback addresses.
 
-Rule: a node that other machines can reach does not start without a secret and without `access`, unless `insecure` says that this
-is intended.
+Such a node needs a cluster secret and an `access` section, unless the operator sets `insecure`.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.types import NodeConfig
 
 INSECURE: Final = "whoever reaches these addresses may do everything"
-"""What `insecure` has to say, word for word: nobody writes it by accident, and everybody who reads the file understands it."""
+"""The exact phrase that the `insecure` setting requires, so that it cannot be enabled by accident."""
 
 
 def is_insecure(path: Path, written: str | None) -> bool:
-    """Whether the operator has said so. Raises `ConfigError` for other words."""
+    """Return whether `insecure` is set; raise `ConfigError` if its value is not the required phrase."""
     if written is not None and written != INSECURE:
-        raise ConfigError(path, "$.insecure", f"is either not there or says: {INSECURE}")
+        raise ConfigError(path, "$.insecure", f"must be omitted or set to exactly this phrase: {INSECURE}")
     return written is not None
 
 
 def require_loopback(
     path: Path, nodes: tuple[NodeConfig, ...], *, secret: bool, access: bool
 ) -> None:
-    """Raises `ConfigError` for an address that is open to everybody on other machines."""
-    unless = f'or, if that is meant, write insecure: "{INSECURE}"'
+    """Raise `ConfigError` if a non-loopback address is not protected by a secret and access rules."""
+    unless = f'or, to run unprotected, write insecure: "{INSECURE}"'
     for number, node in enumerate(nodes):
         for kind, address in (("http", node.http), ("raft", node.raft), ("redis", node.redis)):
             if address is None:
@@ -46,18 +45,19 @@ def require_loopback(
                 )
                 raise ConfigError(path, where, detail)
             if kind != "raft" and not address.is_loopback and not access:
-                detail = f"{reachable}, so say under access who may call; {unless}"
+                detail = f"{reachable}, so list the allowed clients under access; {unless}"
                 raise ConfigError(path, where, detail)
 
 
 def warnings(nodes: Sequence[NodeConfig], *, insecure: bool, tls: bool, access: bool) -> list[str]:
-    """What works, and should not be left so."""
+    """Return warnings about insecure mode and about credentials sent without TLS."""
     reachable = not all(node.http.is_loopback for node in nodes)
     found = []
     if insecure:
         found.append(f"insecure is set: {INSECURE}")
     if reachable and access and not tls:
         found.append(
-            "bearer tokens and keys can be read on the way to the nodes: set http_tls, unless something else encrypts it"
+            "bearer tokens and lock keys are sent unencrypted: set http_tls, unless a proxy or the network encrypts "
+"them"
         )
     return found

@@ -1,7 +1,6 @@
-"""The text of cluster.yml: the structs of its sections, and how the bytes become them.
+"""YAML parsing of cluster.yml, and the schemas of its sections.
 
-Rule: every error names the line or the path, and says what to write. `values` reads single values, and `config` checks whether
-they are allowed.
+Every error names the line or the setting and suggests a correction.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-"""A configuration is a page or two; a larger file is some other file."""
+"""Maximum size of cluster.yml; a larger file was probably passed by mistake."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -32,14 +31,15 @@ _MSGSPEC_PATH = re.compile(r"^(?P<what>.*?)(?: - at `(?P<path>[^`]*)`)?$", re.DO
 _UNKNOWN_FIELD = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"^Object missing required field `(?P<name>.*)`$", re.DOTALL)
 _FORMS: Final = {
-    "Expected `object": "; its settings stand below it, one a line, as name: value",
+    "Expected `object": "; put its settings below it, one per line, as name: value",
     "Expected `array": "; it is a list: each entry begins with a hyphen and a space",
     "Expected `bool": "; write true or false, without quotation marks",
 }
-"""What to write where a section, a list or a yes is needed, by how msgspec's message begins."""
+"""Correction hints for type errors, keyed by the prefix of msgspec's error message."""
 
 
 class NodeFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of one entry of `nodes` in cluster.yml."""
     name: str
     http: str
     raft: str
@@ -47,24 +47,28 @@ class NodeFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class TimingFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of the `timing` section of cluster.yml."""
     heartbeat_ms: int = 100
     election_ms_min: int = 400
     election_ms_max: int = 800
 
 
 class TlsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of the `raft_tls` section of cluster.yml."""
     ca: str
     certificate: str
     key: str
 
 
 class SnapshotsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of the `snapshots` section of cluster.yml."""
     after_entries: int = 100_000
     after_mib: int = 64
     keep_entries: int = 10_000
 
 
 class QuotaFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of one entry of `quotas` in cluster.yml."""
     name: str | None = None
     prefix: str | None = None
     owner: str | None = None
@@ -75,7 +79,7 @@ class QuotaFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 def read(path: Path) -> str:
-    """The text of the file. Raises `ConfigError`."""
+    """Read and decode the configuration file, or raise `ConfigError`."""
     try:
         data = small_files.read_bytes(path, FILE_BYTES_MAX)
     except FileNotFoundError:
@@ -92,7 +96,7 @@ def read(path: Path) -> str:
 
 
 def converted(path: Path, text: str, kind: type[T]) -> T:
-    """The settings as they are written, as the struct of the whole file. Raises `ConfigError`."""
+    """Parse YAML text into the struct type `kind`, or raise `ConfigError`."""
     raw = _parsed(path, text)
     try:
         return msgspec.convert(config_values.settled(raw, kind, "$"), kind, strict=True)
@@ -113,15 +117,17 @@ def converted(path: Path, text: str, kind: type[T]) -> T:
         raise ConfigError(path, f"{where}.{unknown['name']}", f"there is no such setting{hint}")
     missing = _MISSING_FIELD.match(what)
     if missing:
-        raise ConfigError(path, f"{where}.{missing['name']}", "is required and is not there")
+        raise ConfigError(path, f"{where}.{missing['name']}", "is required but missing")
     form = next((form for begins, form in _FORMS.items() if what.startswith(begins)), "")
     shown = config_values.shown(where, _value_at(raw, where))
     raise ConfigError(path, where, f"{what}: {shown}{form}")
 
 
 class _Loader(yaml.SafeLoader):
-    """YAML says that a key may stand once; PyYAML lets the last one win, and half a configuration is silently not there. Numbers
-    that YAML reads otherwise than people do are kept apart."""
+    """A safe YAML loader that rejects duplicate keys and marks ambiguous integers such as `010`.
+
+    By default PyYAML keeps the last of two equal keys, which would silently drop settings.
+    """
 
 
 def _unique_mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Hashable, Any]:
@@ -158,12 +164,15 @@ def _parsed(path: Path, text: str) -> Any:
         detail = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise ConfigError(path, "", f"is not valid YAML: {detail}") from None
     if raw is None:
-        raise ConfigError(path, "", "is empty; see the commented cluster.yml of the project")
+        raise ConfigError(path, "", "is empty; `holdfast config init` writes an example configuration")
     return raw
 
 
 def _refuse_unseen(path: Path, text: str, last: int | None) -> None:
-    """What nobody sees is the likeliest cause of YAML that looks right. `last`: the line, from 0, at which the parser gave up."""
+    """Raise `ConfigError` for a tab or an invisible character, the usual cause when valid-looking YAML fails.
+
+    `last_line` is the zero-based line at which the parser stopped.
+    """
     for number, line in enumerate(text.splitlines()[: None if last is None else last + 1], 1):
         written = line.partition("#")[0]
         tab = written[: len(written) - len(written.lstrip())].find("\t")

@@ -1,6 +1,6 @@
-"""`http_tls` of cluster.yml: the protection of the HTTP side in transit.
+"""Validation of the `http_tls` section of cluster.yml.
 
-Rule: pure; `server_certificates` reads the files. Not known here: which callers have rights (`access`).
+This module does no I/O; `server_certificates` reads the files.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 NODE_PLACEHOLDER: Final = "{node}"
-"""In a file name: the node's name. All nodes read one file, and each has a certificate of its own."""
+"""Placeholder for the node name in a certificate path, so that all nodes can share one cluster.yml."""
 
 
 class HttpSettingError(ValueError):
-    """`name` of the setting; `str()` is the reason."""
+    """The `http_tls` setting `name` is invalid."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(detail)
@@ -29,6 +29,7 @@ class HttpSettingError(ValueError):
 
 
 class HttpTlsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The schema of the `http_tls` section of cluster.yml."""
     certificate: str
     key: str
     ca: str | None = None
@@ -37,13 +38,13 @@ class HttpTlsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class HttpTls:
-    """PEM files, as written; relative ones are below `directory`, the one of cluster.yml."""
+    """The validated HTTPS settings; relative paths start at `directory`, which contains cluster.yml."""
 
     directory: Path
     written: HttpTlsFile
 
     def of(self, node: str) -> ServerFiles:
-        """Those of one node."""
+        """Return the HTTPS certificate paths of `node`."""
         written = self.written
         certificate, key = (self._path(name, node) for name in (written.certificate, written.key))
         ca = None if written.ca is None else self._path(written.ca, node)
@@ -54,7 +55,7 @@ class HttpTls:
 
 
 def tls(directory: Path, written: HttpTlsFile) -> HttpTls:
-    """Raises `HttpSettingError`."""
+    """Validate the `http_tls` section and expand its paths, or raise `HttpSettingError`."""
     files: dict[str, str | None] = {}
     for name in ("certificate", "key", "ca"):
         value: str | None = getattr(written, name)
@@ -65,6 +66,6 @@ def tls(directory: Path, written: HttpTlsFile) -> HttpTls:
         except ValueError as error:
             raise HttpSettingError(name, str(error)) from None
     if written.require_client_certificate and written.ca is None:
-        detail = "needs ca, the file of those who sign the certificates of callers"
+        detail = "needs ca, the file of the CA that signs client certificates"
         raise HttpSettingError("require_client_certificate", detail)
     return HttpTls(directory, msgspec.structs.replace(written, **files))

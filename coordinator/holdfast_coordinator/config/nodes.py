@@ -1,6 +1,6 @@
-"""`nodes` of cluster.yml: the nodes of the cluster, and their addresses.
+"""Validation of the `nodes` section of cluster.yml.
 
-Rule: no two nodes have the same name, and no address is used twice. An address is parsed, and never resolved.
+Names and addresses must be unique. Host names are parsed but never resolved.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.file import NodeFile
 
 NODES_MAX: Final = 9
-"""Every entry goes to every node. Nine survive the loss of four; more only make each grant slower."""
+"""Maximum cluster size. Nine nodes tolerate four failures; more only slow down replication."""
 
 _HOSTNAME = re.compile(
     r"(?=.{1,253}$)[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?)*"
@@ -32,7 +32,7 @@ _HOSTNAME = re.compile(
 
 
 def parse_address(text: str) -> Address:
-    """`host:port` or `[IPv6]:port`. Raises ValueError with the reason."""
+    """Parse `host:port` or `[IPv6]:port`, or raise `ValueError`."""
     host, colon, port_text = text.rpartition(":")
     if not colon or not host:
         raise ValueError("is not host:port")
@@ -41,7 +41,7 @@ def parse_address(text: str) -> Address:
         host = host[1:-1]
     ip = ip_address(host)
     if bracketed != (":" in host) or (bracketed and ip is None):
-        raise ValueError("is not host:port (an IPv6 address stands in brackets: [::1]:7601)")
+        raise ValueError("is not host:port (an IPv6 address must be in brackets: [::1]:7601)")
     if ip is None and not _HOSTNAME.fullmatch(host):
         raise ValueError("has no valid host name")
     if not port_text.isascii() or not port_text.isdigit():
@@ -53,7 +53,7 @@ def parse_address(text: str) -> Address:
 
 
 def checked(path: Path, written: list[NodeFile], data_dir: Path) -> tuple[NodeConfig, ...]:
-    """Raises `ConfigError`."""
+    """Validate the names and addresses of all nodes, or raise `ConfigError`."""
     if not written:
         raise ConfigError(
             path,
@@ -61,14 +61,14 @@ def checked(path: Path, written: list[NodeFile], data_dir: Path) -> tuple[NodeCo
             "is empty: a cluster needs at least one node, and three to survive the loss of one",
         )
     if len(written) > NODES_MAX:
-        raise ConfigError(path, "$.nodes", f"has {len(written)} nodes; at most {NODES_MAX}")
+        raise ConfigError(path, "$.nodes", f"has {len(written)} nodes; at most {NODES_MAX} are allowed")
     names: dict[str, str] = {}
     addresses: dict[tuple[str, int], str] = {}
     nodes = []
     for number, node in enumerate(written):
         where = f"$.nodes[{number}]"
         check_name(path, f"{where}.name", node.name)
-        # Compared without case, because each is a folder below data_dir and not every file system tells `N1` from `n1`.
+        # Ignore case: each name is a directory, and some file systems are case-insensitive.
         first = names.setdefault(node.name.lower(), f"{where}.name")
         if first != f"{where}.name":
             raise ConfigError(
@@ -77,7 +77,7 @@ def checked(path: Path, written: list[NodeFile], data_dir: Path) -> tuple[NodeCo
         http = _address(path, f"{where}.http", node.http, addresses)
         raft = _address(path, f"{where}.raft", node.raft, addresses)
         if raft.is_unspecified:
-            detail = f"{node.raft!r} is no address that the other nodes can connect to; name this machine's own"
+            detail = f"{node.raft!r} is a wildcard address, which other nodes cannot connect to; use the node's own address"
             raise ConfigError(path, f"{where}.raft", detail)
         redis = None
         if node.redis is not None:
@@ -99,8 +99,8 @@ def _address(path: Path, where: str, text: str, taken: dict[tuple[str, int], str
     return address
 
 
-def warnings(nodes: tuple[NodeConfig, ...]) -> list[str]:
-    """What works, and is seldom meant."""
+def topology_warnings(nodes: tuple[NodeConfig, ...]) -> list[str]:
+    """Return warnings about a single node, an even node count, and wildcard HTTP addresses."""
     warnings = []
     count = len(nodes)
     if count == 1:
@@ -114,7 +114,7 @@ def warnings(nodes: tuple[NodeConfig, ...]) -> list[str]:
             "and each grant waits for one disk more; use an odd number"
         )
     warnings += [
-        f"{node.name}: {node.http} is where it listens, but no address that a client elsewhere can use"
+        f"{node.name}: {node.http} is a wildcard address; the node can listen on it, but remote clients cannot use it"
         for node in nodes
         if node.http.is_unspecified
     ]

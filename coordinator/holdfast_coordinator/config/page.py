@@ -1,8 +1,8 @@
-"""docs/reference/configuration.md, made from the structs of cluster.yml: `python -m holdfast_coordinator.config.page`.
+"""Generator of docs/reference/configuration.md: `python -m holdfast_coordinator.config.page`.
 
-Rule: names, types and defaults come from the code; SETTINGS adds the explanations. A setting that is not in SETTINGS is described
-by the docstring below it, in the struct of its section or, for the outermost settings, in `ClusterConfig`. A setting without
-either is an error, and so is a line of SETTINGS without its setting. So the page is always complete and up to date.
+Names, types and defaults come from the schema structs. Descriptions come from `SETTINGS`, or else from the attribute's
+docstring in its struct or in `ClusterConfig`. An undocumented setting is an error, and so is a `SETTINGS` entry for a
+setting that does not exist.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Between:
-    """The least and the greatest value. A test tries both, and what is just outside."""
+    """The inclusive range of a numeric setting; a test checks it against the loader."""
 
     low: int
     high: int
@@ -53,7 +53,7 @@ class Between:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What the types do not say. `limits`: None where every value of the type will do."""
+    """The documentation of one setting: its unit, allowed values (None if unrestricted) and description."""
 
     unit: str
     limits: Between | str | None
@@ -98,7 +98,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "nodes[].redis": Setting(
         "host:port",
         "as `http`",
-        "Address for [clients of Redis](redis-port.md), with the TLS of `http_tls` and the identities of `access`.",
+        "Address for [Redis clients](../guide/redis-port.md), with the TLS of `http_tls` and the identities of `access`.",
     ),
     "secret": Setting(
         "text",
@@ -181,19 +181,19 @@ SETTINGS: Final[dict[str, Setting]] = {
     "incarnation": Setting(
         "number",
         Between(0, INCARNATION_MAX),
-        f"Raise it by one for each [restore](backup-and-restore.md). {_SAME}",
+        f"Raise it by one for each [restore](../operations/backup-and-restore.md). {_SAME}",
     ),
     "epoch": Setting(
         "number",
         Between(0, wire.INTEGER_MAX),
-        "Version of the addresses in `nodes`. Raise it by one for each [change of an address](replacing-a-node.md).",
+        "Version of the addresses in `nodes`. Raise it by one for each [change of an address](../operations/replacing-a-node.md).",
     ),
     "format_level_max": Setting(
         "level",
         Between(LOWEST, HIGHEST),
-        "Highest format level during an [upgrade](upgrading.md), so that you can go back.",
+        "Highest format level during an [upgrade](../operations/upgrading.md), so that you can go back.",
     ),
-    "console": Setting("true or false", None, "Serves the [console](console.md) at `/ui/`. Nodes can differ."),
+    "console": Setting("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. Nodes can differ."),
     "insecure": Setting(
         "sentence",
         f"`{INSECURE}`",
@@ -210,7 +210,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "http_tls.require_client_certificate": Setting(
         "true or false", None, "Refuses connections without a client certificate. Needs `ca`."
     ),
-    "access": Setting("section", None, "[Identities and their rights](security.md). Without it callers may do everything."),
+    "access": Setting("section", None, "[Identities and rights](../operations/security.md). Default: no access control."),
     "access.identities[]": Setting("list", None, "Callers and their rights."),
     "access.metrics_open": Setting("true or false", None, "Serves `/metrics` without an identity."),
     "access.identities[].name": Setting("name", None, "Name in the audit log, and owner of the sessions."),
@@ -224,13 +224,13 @@ SETTINGS: Final[dict[str, Setting]] = {
     "access.identities[].may[].rights[]": Setting("list", "`acquire`, `read`, `force`, `admin`", "What the identity may do."),
     "access.identities[].may[].prefixes[]": Setting("list", None, "For keys with these prefixes. Default: all keys."),
 }  # fmt: skip
-"""Of the sections that `config` itself declares. A later section says it in docstrings, or here."""
+"""The documentation of each setting, keyed by its path in cluster.yml."""
 
 LIMITS: Final[dict[str, Between]] = {
     "keys_per_acquire_max": Between(1, bounds.KEYS_PER_ACQUIRE_CEILING),
     "wait_ms_max": Between(bounds.WAIT_MS_MAX_FLOOR, wire.INTEGER_MAX),
 }
-"""Where a limit is not simply a positive whole number."""
+"""The ranges of the limits that do not accept every positive integer."""
 
 _UNITS: Final = (
     ("_ms_", "ms"), ("bytes_", "bytes"), ("_mib_", "MiB"), ("per_second_", "per second"), ("list_limit", "locks"),
@@ -241,14 +241,14 @@ _COUNTED_OTHERWISE: Final = "keys"
 
 
 class Undescribed(Exception):
-    """A setting that says nothing of itself. Put a docstring below it, or a line into SETTINGS."""
+    """A setting has no description, or `SETTINGS` describes a setting that does not exist."""
 
 
 def render() -> str:
-    """The page."""
+    """Return the configuration reference as Markdown."""
     parts = [BEFORE]
     left = dict(SETTINGS)
-    for path, fields in config_walk.walk(config.FILE):
+    for path, fields in config_walk.walk(config.ClusterFile):
         if path:
             parts.append(f"\n## `{path}`\n")
             parts += [f"\n{SECTIONS[path]}\n"] if path in SECTIONS else []
@@ -264,7 +264,7 @@ def render() -> str:
 
 
 def _cells(field: Field, setting: Setting | None) -> tuple[str, str, str, str]:
-    """Unit, default, limits, why."""
+    """Return the table cells of a setting: unit, default, allowed values and description."""
     if setting is not None:
         limits = "" if setting.limits is None else str(setting.limits)
         return setting.unit, _default(field), limits, setting.why
@@ -286,25 +286,25 @@ def _limits(owner: type) -> list[tuple[str, str, str, str, str]]:
 
 
 def unit_of(name: str) -> str:
-    """What a limit counts, by its name: units stand last in names here."""
+    """Infer the unit of a limit from its name."""
     return next((unit for part, unit in _UNITS if part in f"{name}_"), _COUNTED_OTHERWISE)
 
 
 def _described(field: Field) -> str:
-    """From a docstring of its own section, or of the dataclass that it becomes."""
+    """Return a setting's attribute docstring, from its section's struct or from `ClusterConfig`."""
     owner, _, name = field.path.removesuffix("[]").rpartition(".")
-    struct = config_walk.struct_at(config.FILE, f"$.{owner.replace('[]', '[0]')}" if owner else "$")
+    struct = config_walk.struct_at(config.ClusterFile, f"$.{owner.replace('[]', '[0]')}" if owner else "$")
     becomes = config.ClusterConfig if not owner else None
     for each in (struct, becomes):
         if each is not None and name in (docs := docstrings(each)):
             return docs[name]
     raise Undescribed(
-        f"{field.path}: put a docstring below it in {struct and struct.__name__}, or a line into config_page.SETTINGS"
+        f"{field.path}: put a docstring below it in {struct and struct.__name__}, or add it to SETTINGS in config/page.py"
     )
 
 
 def docstrings(owner: type) -> dict[str, str]:
-    """The text below each attribute of a class, as one line."""
+    """Return the attribute docstrings of a class by name, each joined into one line."""
     (tree,) = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
     assert isinstance(tree, ast.ClassDef)  # noqa: S101
     return dict(_texts(tree.body))

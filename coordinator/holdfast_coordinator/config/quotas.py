@@ -1,7 +1,7 @@
-"""`quotas` of cluster.yml: what each tenant may use.
+"""Validation of the per-tenant `quotas` in cluster.yml.
 
-Rule: the lock table counts holds and waiters, on all nodes alike. Each node counts the rate of calls for itself. No two quotas
-are for the same tenant.
+The replicated lock table counts sessions, holds and waiters. Each node enforces rate limits on its own. A tenant has at
+most one quota.
 """
 
 from __future__ import annotations
@@ -21,22 +21,28 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.file import QuotaFile
 
 QUOTAS_MAX: Final = 64
-"""Each is looked at for each acquire and release. What has more tenants than this needs a quota for each kind of them."""
+"""Maximum number of quotas; every acquire and release checks all of them."""
 
 _BOUNDS: Final = ("sessions", "holds", "waiters", "acquires_per_second")
 
 
 @dataclass(frozen=True, slots=True)
 class Quotas:
-    """`counted`: by the machine. `rates`: by each node. `labels`: what `/metrics` calls each, by its prefix or `owner X`."""
+    """The validated tenant quotas.
 
-    counted: tuple[Quota, ...]
+    Attributes:
+        replicated: The quotas that the lock table enforces.
+        rates: The rate limits that each node enforces.
+        labels: The metric label of each quota, keyed by its prefix or `owner X`.
+    """
+
+    replicated: tuple[Quota, ...]
     rates: tuple[Rate, ...]
     labels: dict[str, str]
 
 
 def checked(path: Path, written: Sequence[QuotaFile]) -> Quotas:
-    """Raises `ConfigError`."""
+    """Validate the `quotas` section, or raise `ConfigError`."""
     if len(written) > QUOTAS_MAX:
         raise ConfigError(path, "$.quotas", f"has {len(written)} quotas; at most {QUOTAS_MAX}")
     quotas, rates = [], []
@@ -62,22 +68,22 @@ def checked(path: Path, written: Sequence[QuotaFile]) -> Quotas:
 
 def _check(path: Path, where: str, quota: QuotaFile) -> None:
     if (quota.prefix is None) == (quota.owner is None):
-        detail = "says whose it is in exactly one of two ways: prefix (of keys) or owner"
+        detail = "a quota must set exactly one of prefix and owner"
         raise ConfigError(path, where, detail)
     for name, bytes_max in (("prefix", wire.KEY_BYTES_MAX), ("owner", wire.OWNER_BYTES_MAX)):
         text: str | None = getattr(quota, name)
         if text is not None and not 1 <= len(text.encode()) <= bytes_max:
-            detail = f"{config_values.shown(where, text)} is not of 1 to {bytes_max} bytes"
+            detail = f"{config_values.shown(where, text)} must be 1 to {bytes_max} bytes long"
             raise ConfigError(path, f"{where}.{name}", detail)
     values = {name: getattr(quota, name) for name in _BOUNDS if getattr(quota, name) is not None}
     if not values:
-        raise ConfigError(path, where, f"bounds nothing; give one of {', '.join(_BOUNDS)}")
+        raise ConfigError(path, where, f"the quota sets no limit; set one of {', '.join(_BOUNDS)}")
     for name, value in values.items():
         if not 1 <= value <= wire.INTEGER_MAX:
             detail = f"{value} is outside 1 to {wire.INTEGER_MAX}"
             raise ConfigError(path, f"{where}.{name}", detail)
     if quota.sessions is not None and quota.owner is None:
-        detail = "goes with owner only: a session has an owner, and no key yet"
+        detail = "a session quota requires owner instead of prefix, because sessions have no key"
         raise ConfigError(path, f"{where}.sessions", detail)
 
 
@@ -85,7 +91,7 @@ def _check_label(path: Path, where: str, name: str, taken: dict[str, str]) -> No
     check_name(path, where, name)
     if name.isdecimal():
         raise ConfigError(
-            path, where, f"{name!r} would be taken for a place in this list; add a letter"
+            path, where, f"{name!r} is numeric, and numbers label unnamed quotas in metrics; add a letter"
         )
     first = taken.setdefault(name, where)
     if first != where:

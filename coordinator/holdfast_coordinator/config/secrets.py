@@ -1,7 +1,7 @@
-"""The cluster's secret: from the environment, from a file, or from cluster.yml.
+"""Loading of the cluster secret from the environment, a secret file, or cluster.yml.
 
-Rule: the environment takes precedence, and an empty variable beside the other one counts as not set. Invisible characters around
-a secret are removed, wherever it comes from. No error shows it.
+The environment takes precedence; if both variables exist, an empty one counts as unset. Whitespace and byte-order marks
+around the secret are stripped. No error message contains the secret.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SECRET_BYTES_MIN: Final = 16
-"""128 bits, if they are random. Shorter ones can be guessed by trying for a long time."""
+"""Minimum length of the cluster secret: 128 random bits resist brute force."""
 
 SECRET_BYTES_MAX: Final = 4096
-"""A secret file that is longer is some other file."""
+"""Maximum length of the cluster secret; a longer file was probably named by mistake."""
 
 ENV_SECRET: Final = "HOLDFAST_SECRET"  # noqa: S105 - the name of a variable
 ENV_SECRET_FILE: Final = "HOLDFAST_SECRET_FILE"  # noqa: S105 - the name of a variable
@@ -30,7 +30,7 @@ ENV_SECRET_FILE: Final = "HOLDFAST_SECRET_FILE"  # noqa: S105 - the name of a va
 def secret_of(
     path: Path, secret: str | None, secret_file: str | None, environ: Mapping[str, str]
 ) -> tuple[Secret | None, list[str]]:
-    """The secret of the configuration at `path`, which says `secret` and `secret_file`, and warnings. Raises `ConfigError`."""
+    """Return the cluster secret (None if unset) and any warnings, or raise `ConfigError`."""
     try:
         said, named = small_files.one_of(environ.get(ENV_SECRET), environ.get(ENV_SECRET_FILE))
     except ValueError:
@@ -57,7 +57,7 @@ def _checked(path: Path, where: str, written: bytes) -> Secret:
         raise ConfigError(path, where, f"the secret {error}") from None
     if len(value) < SECRET_BYTES_MIN:
         detail = (
-            f"the secret has {len(value)} bytes; at least {SECRET_BYTES_MIN}, random "
+            f"the secret has {len(value)} bytes; at least {SECRET_BYTES_MIN} random bytes are required "
             "(for instance: openssl rand -hex 32)"
         )
         raise ConfigError(path, where, detail)
@@ -84,7 +84,7 @@ def _from_file(path: Path, where: str, named: str, below: Path | None) -> tuple[
         )
     if secret.reveal() != written.rstrip(b"\r\n"):
         warnings.append(
-            f"{secret_path}: a byte-order mark or a space stands around the secret. It is no part of it, though older nodes take "
-            "it for one: save the file without it before you upgrade one node after the other"
+            f"{secret_path}: a byte-order mark or a space surrounds the secret. This version strips it but older "
+"nodes do not; remove it before a rolling upgrade"
         )
     return secret, warnings

@@ -1,7 +1,6 @@
-"""Which settings can be where in cluster.yml, derived from its structs, and where in the file a setting is.
+"""Lookup of setting paths such as `$.nodes[2].raft` in the schema and in the YAML text.
 
-Rule: the types determine everything. A new section in the file's struct is found without being named here. This module does not
-know what a setting means, nor whether a value is right.
+Everything is derived from the schema structs, so a new section needs no change here.
 """
 
 from __future__ import annotations
@@ -16,23 +15,26 @@ import msgspec
 import yaml
 
 STEP: Final = re.compile(r"\.([^.\[\]]+)|\[(\d+)\]")
-"""One step of a path such as `$.nodes[2].raft`."""
+"""Matches one key or list index of a setting path such as `$.nodes[2].raft`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """One setting. `path` is without `$` and with `[]` for any element: `nodes[].raft`. `section`: the struct that stands there."""
+    """One setting in the schema of cluster.yml.
+
+    `path` has the form `nodes[].raft`. `section` is the nested struct type, or None for a plain value.
+    """
 
     path: str
     name: str
     type: Any
     default: Any
-    """`msgspec.NODEFAULT`: it is required."""
+    """The default value, or `msgspec.NODEFAULT` if the setting is required."""
     section: type[msgspec.Struct] | None
 
 
 def walk(root: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, list[Field]]]:
-    """Every section with its settings, the outermost first; its path is empty for the file itself."""
+    """Yield the path and the settings of every section, starting with the top level, whose path is empty."""
     fields = list(_fields(root, prefix))
     yield prefix, fields
     for field in fields:
@@ -41,7 +43,7 @@ def walk(root: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, li
 
 
 def struct_at(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | None:
-    """The struct that stands at a path of a file, `$.nodes[2]`; None if something else does."""
+    """Return the struct type at a setting path such as `$.nodes[2]`, or None if that is not a section."""
     struct: type[msgspec.Struct] | None = root
     for name, _ in STEP.findall(where):
         if name and struct is not None:
@@ -50,13 +52,13 @@ def struct_at(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | 
 
 
 def names_at(root: type[msgspec.Struct], where: str) -> list[str]:
-    """The settings that may stand at a path of a file."""
+    """Return the names of the settings allowed in the section at path `where`."""
     struct = struct_at(root, where)
     return [] if struct is None else list(struct.__struct_encode_fields__)
 
 
 def line_of(text: str, where: str) -> int | None:
-    """The line, from 1, of what a path names, or of what it would stand in if it is not there. None: the text is no YAML."""
+    """Return the one-based line of a setting, or of its nearest parent in the YAML text, or None."""
     try:
         node = yaml.compose(text, Loader=yaml.SafeLoader)
     except (yaml.YAMLError, RecursionError):
@@ -71,7 +73,7 @@ def line_of(text: str, where: str) -> int | None:
 
 
 def _within(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.Node] | None:
-    """Where a step leads: a setting is where its name stands."""
+    """Return the line and the YAML node of a mapping key or list element, or None if it is missing."""
     if name and isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             if key.value == name:
@@ -95,7 +97,7 @@ def _fields(struct: type[msgspec.Struct], prefix: str) -> Iterator[Field]:
 
 
 def _section(hint: Any) -> tuple[type[msgspec.Struct] | None, bool]:
-    """The struct inside a type such as `X | None`, `list[X]`, and whether there may be several."""
+    """Return the struct type inside a hint such as `X | None` or `list[X]`, and whether the hint is a list."""
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return hint, False
     origin, inner = get_origin(hint), get_args(hint)

@@ -1,4 +1,4 @@
-"""The prose of docs/reference/configuration.md around the tables that `page` makes. Text only."""
+"""The fixed text around the generated tables of docs/reference/configuration.md."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ SECTIONS: Final = {
 Raise all three together if the nodes are far apart or their machines pause. Lower values shorten the pause after a
 leader has died, but cause needless elections when it was only slow.""",
     "snapshots": "A second process makes the snapshot. For a short time it needs as much memory as the node.",
-    "quotas[]": "[operators.md](operators.md#quotas) has examples.",
-    "log": "[operators.md](operators.md#the-log) lists the events.",
+    "quotas[]": "See the [examples of quotas](../operations/operators.md#quotas).",
+    "log": "See the [list of log events](../operations/operators.md#the-log).",
     "limits": """\
 A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 for a single value) with the name of the limit.
 """,
@@ -70,7 +70,7 @@ A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 f
 
 These limits and the quotas must be the same on every node. A node replays its log at each start, and other limits would change the
 outcome. So a node refuses data that was written under other limits or quotas, and connections of nodes with other ones.
-To change them, make a [backup](backup-and-restore.md), stop all nodes, and restore it with the new values. For
+To change them, make a [backup](../operations/backup-and-restore.md), stop all nodes, and restore it with the new values. For
 `acquires_per_second` of a quota, a rolling restart is enough.
 """,
     "limits.http": """\
@@ -83,7 +83,7 @@ These can differ between nodes. They change with the next start of a node.
 AFTER: Final = """
 ## What is not a setting
 
-The [guarantees](../ARCHITECTURE.md#guarantees-and-the-tests-that-stand-for-them) depend on these values, so they are
+The [guarantees](../../ARCHITECTURE.md#guarantees-and-the-tests-that-stand-for-them) depend on these values, so they are
 constants in the code: the format of journal and snapshots, the time that one entry may advance (500 ms), and how long a node waits
 for a leader before it refuses a request (2 s).
 """

@@ -1,8 +1,6 @@
-"""The configuration of a node: typed, checked, and without a secret in any repr. And the error that says what is wrong with a
-file.
+"""The types of the validated cluster configuration, and `ConfigError`.
 
-Rule: values and what follows from them. Of all files only the certificates that a configuration names are read here. `file` knows
-how cluster.yml is written, and `config` which values are allowed.
+No repr shows a secret. The only files read here are the TLS certificates that a configuration names.
 """
 
 from __future__ import annotations
@@ -33,12 +31,12 @@ NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a l
 
 
 def is_name(text: str) -> bool:
-    """Whether a node or a cluster may be called so (`NAME_RULE`)."""
+    """Return whether `text` is a valid node or cluster name."""
     return _NAME.fullmatch(text) is not None
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. `str()` is one sentence for the person who wrote the file; mend it and start again."""
+    """The configuration is invalid; the message names the file, the line, the setting and the problem."""
 
     def __init__(self, file: Path, path: str, detail: str, line: int | None = None) -> None:
         self.file = file
@@ -47,13 +45,13 @@ class ConfigError(Exception):
         self.line = line
         place = str(file) if line is None else f"{file}:{line}"
         where = f"{place}: {path}: " if path else f"{place}: "
-        # A name in the file may contain anything, and this is printed in terminals.
+        # Escape control characters: the message quotes the file and is printed in terminals.
         sentence = where + detail
         super().__init__("".join(c if c.isprintable() else repr(c)[1:-1] for c in sentence))
 
 
 class Secret:
-    """Bytes that do not show themselves. `reveal()` where they are really needed."""
+    """A wrapper that keeps secret bytes out of reprs and logs."""
 
     __slots__ = ("_value",)
 
@@ -61,6 +59,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> bytes:
+        """Return the secret bytes."""
         return self._value
 
     def __repr__(self) -> str:
@@ -75,36 +74,43 @@ class Secret:
 
 @dataclass(frozen=True, slots=True)
 class HttpLimits:
-    """The bounds of the HTTP layer. Each may be set under `limits` in cluster.yml, beside those of the machine."""
+    """The limits of the HTTP server, configurable under `limits` in cluster.yml."""
 
     body_bytes_max: int = wire.BODY_BYTES_MAX
-    """Body of a request. One with 64 keys of 512 bytes fits."""
+    """Maximum size of a request body. The default fits 64 keys of 512 bytes."""
     list_limit_max: int = wire.LIST_LIMIT_MAX
-    """Locks on one page of a listing. The event loop builds a page in one step; 1,000 locks take a few milliseconds."""
+    """Maximum locks per page of a listing. Building a page blocks the event loop, for a few milliseconds per 1,000 locks."""
     requests_in_flight_max: int = 20_000
-    """Requests in progress, including those that wait. Each needs about 20 KiB, so 400 MiB at the limit."""
+    """Maximum concurrent requests, including waiting ones. Each needs about 20 KiB, so 400 MiB at the default."""
     waiters_shown_max: int = 100
-    """Waiters that a response lists. `queue_length` has the total."""
+    """Maximum waiters listed in a response. `queue_length` has the total."""
     header_bytes_max: int = 8_190
-    """One line of a request head. Two keys of 512 bytes, percent-encoded, are 3 KiB."""
+    """Maximum size of the request line or of one header. Two percent-encoded keys of 512 bytes take 3 KiB."""
     headers_max: int = 64
-    """Lines of a request head. A browser behind two proxies sends thirty."""
+    """Maximum headers per request. A browser behind two proxies sends thirty."""
     head_read_ms_max: int = 10_000
-    """Time to receive a request head, from its first byte to its last. For the first request it starts with the connection. Normal
-    clients send a head in one packet."""
+    """Timeout for receiving the headers of a request.
+
+    It starts with the first byte, or for the first request with the connection. Normal clients send all headers in one
+    packet.
+    """
     connections_max: int = 20_000
-    """Connections of one node. Each needs a file descriptor and about 10 KiB."""
+    """Maximum connections per node. Each needs a file descriptor and about 10 KiB."""
     connections_per_peer_max: int = 5_000
-    """Connections from one IPv4 address, or one IPv6 /64 network. A client has up to 1,136. Callers behind a proxy share its
-    address."""
+    """Maximum connections from one IPv4 address or IPv6 /64 network.
+
+    A client opens up to 1,136. Clients behind a proxy share its address.
+    """
     watchers_max: int = 1_000
-    """Watches on one node. A thousand need a tenth of the node's CPU time and receive events within a second."""
+    """Maximum watches per node. A thousand use a tenth of the node's CPU time and receive events within a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """How often one tenant may ask each node for a lock: everybody whose keys begin with `prefix`, or whose owner is `owner`
-    (exactly one of the two is set). Counted on each node for itself, and so no matter of the machine."""
+    """A tenant's limit on acquires per second, enforced by each node separately.
+
+    The tenant is identified by either a key `prefix` or an `owner`.
+    """
 
     prefix: str | None
     owner: str | None
@@ -112,12 +118,13 @@ class Rate:
 
     @property
     def name(self) -> str:
+        """The tenant's name: its key prefix, or `owner X`."""
         return self.prefix if self.prefix is not None else f"owner {self.owner}"
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a node listens and where others reach it."""
+    """The host and port on which a node listens."""
 
     host: str
     port: int
@@ -127,7 +134,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """True only if nobody on another machine can reach it. A name other than `localhost` may resolve to anything: False."""
+        """Whether the host is `localhost` or a loopback IP address; other names are not resolved."""
         if self.host.lower() == "localhost":
             return True
         ip = ip_address(self.host)
@@ -135,22 +142,25 @@ class Address:
 
     @property
     def is_unspecified(self) -> bool:
+        """Whether the host is a wildcard address such as `0.0.0.0`."""
         ip = ip_address(self.host)
         return ip is not None and ip.is_unspecified
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
+    """The name, addresses and data directory of one node."""
     name: str
     http: Address
     raft: Address
     data_dir: Path
     redis: Address | None = None
-    """Where it listens for clients of Redis. None: nowhere."""
+    """The address for Redis clients, or None if the Redis port is disabled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
+    """The Raft heartbeat interval and the range of the election timeout."""
     heartbeat_ms: int
     election_ms_min: int
     election_ms_max: int
@@ -158,7 +168,7 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class TlsSettings:
-    """PEM files of TLS, as written; relative ones are below `directory`, the one of cluster.yml."""
+    """The PEM paths for TLS between nodes; relative paths start at `directory`, which contains cluster.yml."""
 
     directory: Path
     ca: str
@@ -166,7 +176,7 @@ class TlsSettings:
     key: str
 
     def of(self, node: str) -> CertificateFiles:
-        """Those of one node."""
+        """Return the certificate paths of `node`."""
         paths = (
             self.directory / written.replace(NODE_PLACEHOLDER, node)
             for written in (self.ca, self.certificate, self.key)
@@ -176,30 +186,30 @@ class TlsSettings:
 
 @dataclass(frozen=True, slots=True)
 class Snapshots:
-    """When a node replaces its journal by a snapshot. Each node does it for itself; the values need not be the same on all."""
+    """The thresholds at which a node compacts its journal into a snapshot; nodes may differ."""
 
     after_entries: int
-    """So many log entries since the last one. A restart replays them; 100,000 take some seconds."""
+    """Log entries between snapshots. A restart replays them; 100,000 take a few seconds."""
     after_mib: int
-    """Or so much of the journal, whichever comes first."""
+    """Journal size that triggers a snapshot if it is reached before `after_entries`."""
     keep_entries: int
-    """Entries that stay although a snapshot holds them, so that a node which was away for a moment needs no snapshot."""
+    """Entries kept after a snapshot, so that a briefly disconnected follower can catch up from the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """A configuration that has passed every check that needs no socket.
+    """The validated configuration of a cluster.
 
-    `warnings` are sentences for the person who starts the cluster: what will work, but probably is not what they want.
-    `secret` is never empty: a cluster that is reachable on loopback only, and was given none, gets a well-known one.
+    `warnings` describe settings that work but are probably unintended. `secret` is never empty: a cluster configured
+    without one gets a well-known value.
     """
 
     file: Path
     cluster: str
     incarnation: int
-    """How often the cluster was restored from a backup: raised by one with each restore, and never lowered."""
+    """The number of restores from a backup; incremented with each restore and never lowered."""
     epoch: int
-    """Of the addresses in `nodes`: raised by one with each change, so that an older file is told from a newer one."""
+    """The version of the addresses in `nodes`; incremented with each change, so that stale files are detected."""
     data_dir: Path
     nodes: tuple[NodeConfig, ...]
     timing: Timing
@@ -210,23 +220,23 @@ class ClusterConfig:
     secret: Secret = field(repr=False)
     has_secret: bool
     raft_tls: TlsSettings | None
-    """The connections between nodes are TLS, with certificates on both sides. None: they are not encrypted."""
+    """The mutual TLS settings for connections between nodes, or None for plaintext."""
     warnings: tuple[str, ...] = ()
     http_tls: HttpTls | None = None
-    """What HTTP is served with. None: it is not encrypted."""
+    """The HTTPS settings, or None for plain HTTP."""
     access: Access | None = None
-    """Who may do what. None: everybody who reaches the node, everything."""
+    """The client identities and their rights, or None if every client has full access."""
     log: LogFile = field(default_factory=LogFile)
-    """What is logged, and how."""
+    """The logging settings."""
     quota_labels: Mapping[str, str] = field(default_factory=dict)
-    """What `/metrics` calls each quota, by its prefix or `owner X`: the name that the file gives it, or its place there."""
+    """The metric label of each quota (its name or list position), keyed by its prefix or `owner X`."""
     format_level_max: int = HIGHEST
-    """Nodes say that they know no higher format level, so that the cluster is not raised beyond it."""
+    """The highest data format level that the node advertises, which caps the level of the cluster."""
     console: bool = True
-    """Serves the [console](console.md) at `/ui/` of the node's HTTP address."""
+    """Whether the node serves the web console at `/ui/`."""
 
     def node(self, name: str) -> NodeConfig:
-        """The node of this name. Raises `ConfigError` that says which names there are."""
+        """Return the configuration of the node `name`, or raise a `ConfigError` that lists the known nodes."""
         for node in self.nodes:
             if node.name == name:
                 return node
@@ -237,7 +247,7 @@ class ClusterConfig:
         )
 
     def check_certificates(self, node: str) -> list[str]:
-        """Read the TLS files of `node`, on its machine, and try them out; gives warnings. Raises `ConfigError`."""
+        """Verify the local TLS files of `node` and return warnings, or raise `ConfigError`."""
         setting, found = "raft_tls", []
         try:
             if self.raft_tls is not None:
@@ -258,7 +268,10 @@ class ClusterConfig:
         return found
 
     def check_certificates_here(self) -> list[str]:
-        """The same for every node of which this machine has a certificate or a key; there must be one."""
+        """Verify the TLS files of every node that has some on this machine, and return warnings.
+
+        If TLS is configured, the files of at least one node must be present.
+        """
         if self.raft_tls is None and self.http_tls is None:
             return []
         names = [node.name for node in self.nodes if self._has_certificate(node.name)]
@@ -273,32 +286,32 @@ class ClusterConfig:
         return any(each.certificate.exists() or each.key.exists() for each in files)
 
     def http_url(self, node: NodeConfig) -> str:
-        """Where callers find a node."""
+        """Return the base URL of a node's HTTP API."""
         return f"{'http' if self.http_tls is None else 'https'}://{node.http}"
 
     @property
     def cluster_id(self) -> str:
-        """What nodes must have in common to talk to each other. No name holds a '#'."""
+        """The id that peers must share: the cluster name, followed by `#<incarnation>` after a restore."""
         return f"{self.cluster}#{self.incarnation}" if self.incarnation else self.cluster
 
     @property
     def endpoints(self) -> str:
-        """What a client is given: `http://127.0.0.1:7601,http://127.0.0.1:7602,...`."""
+        """The comma-separated URLs of all nodes, as passed to a client."""
         return ",".join(self.http_url(node) for node in self.nodes)
 
     @property
     def survives(self) -> int:
-        """How many nodes may fail while the others continue."""
+        """The number of nodes that can fail without losing the quorum."""
         return survives(len(self.nodes))
 
     @property
     def members(self) -> dict[str, tuple[str, int]]:
-        """Name to raft host and port, of every node."""
+        """The Raft host and port of every node, keyed by node name."""
         return {node.name: (node.raft.host, node.raft.port) for node in self.nodes}
 
 
 def check_name(path: Path, where: str, name: str) -> None:
-    """Raises `ConfigError`."""
+    """Raise `ConfigError` unless `name` is a valid cluster, node or quota name."""
     if not is_name(name):
         raise ConfigError(
             path, where, f"{config_values.shown(where, name)} is not a name: {NAME_RULE}"
@@ -306,12 +319,12 @@ def check_name(path: Path, where: str, name: str) -> None:
 
 
 def survives(nodes: int) -> int:
-    """How many of so many nodes may fail while the others continue."""
+    """Return how many nodes of a cluster can fail without losing the quorum."""
     return (nodes - 1) // 2
 
 
 def ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """None: it is a name."""
+    """Parse `host` as an IP address; return None for a host name."""
     try:
         return ipaddress.ip_address(host)
     except ValueError:
@@ -319,6 +332,6 @@ def ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | Non
 
 
 def did_you_mean(name: str, known: list[str]) -> str:
-    """The end of a sentence: the known name that is nearest to `name`, if one is near."""
+    """Return a "did you mean" suffix with the closest known name, or an empty string."""
     near = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
     return f"; did you mean {near[0]!r}?" if near else ""

@@ -1,8 +1,7 @@
-"""Single values of cluster.yml, as people type them: a clear value is accepted, and otherwise the error says what to write.
+"""Normalization of single values in cluster.yml, with correction hints for common mistakes.
 
-Rule: only values with one meaning are accepted. An empty setting counts as absent, and the case of a word does not matter. A
-number that YAML reads in another way than people do (010, 10:00) is refused. The structs determine which settings exist; this
-module does not know which values are allowed.
+An empty setting counts as absent, and enum values are case-insensitive. Numbers that YAML reads in a surprising base (010,
+10:00) are rejected. Ranges are checked elsewhere.
 """
 
 from __future__ import annotations
@@ -42,11 +41,11 @@ _UNITS: Final = (
     ("_bytes_", _BYTES, 1, "bytes"),
     ("_mib_", _BYTES, 2**20, "MiB"),
 )
-"""How settings are named, the units that people write, in what they are counted, and what that is called."""
+"""Unit conversions for error hints: marker in the setting name, factors by suffix, divisor, and target unit."""
 
 
 class Unclear(ValueError):
-    """A value cannot be taken as it stands. `where`: its path; `str()`: why, and what to write."""
+    """The value of the setting at path `where` is ambiguous or has the wrong type."""
 
     def __init__(self, where: str, detail: str) -> None:
         super().__init__(detail)
@@ -55,28 +54,30 @@ class Unclear(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Ambiguous:
-    """A number that YAML 1.1 does not read as people do."""
+    """An integer literal that YAML 1.1 reads as octal or base 60, such as `010` or `10:00`."""
 
     written: str
     value: int
 
     @property
     def remedy(self) -> str:
+        """The error message that explains how to write the number unambiguously."""
         if ":" in self.written:
-            return f"{self.written} is the time {self.value} to YAML; write {self.value}, or the number that you mean"
+            return (f"YAML reads {self.written} as the base-60 number {self.value}; write {self.value}, or the number that "
+"you mean")
         seen = int(self.written.replace("_", ""))
-        return f"{self.written} is {self.value} to YAML, and {seen} to most people; write {self.value} or {seen}"
+        return f"YAML reads {self.written} as the octal number {self.value}; write {self.value} or {seen}"
 
 
 def whole_number(written: str, value: int) -> int | Ambiguous:
-    """What an integer of YAML 1.1 is: one that begins with a zero is octal there, and one with colons has the base 60."""
+    """Return a YAML integer, wrapped in `AmbiguousInteger` if it was written as octal or base 60."""
     digits = written.lstrip("+-").replace("_", "")
     is_octal = digits.startswith("0") and digits.isdecimal() and abs(value) != int(digits)
     return Ambiguous(written, value) if is_octal or ":" in digits else value
 
 
 def settled(value: Any, hint: Any, where: str) -> Any:
-    """A value of the file in the form that its type converts from. Raises `Unclear`."""
+    """Normalize a parsed YAML value for conversion to the type `hint`, or raise `InvalidSettingValue`."""
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Annotated:
         return settled(value, inner[0], where)
@@ -104,7 +105,7 @@ def settled(value: Any, hint: Any, where: str) -> Any:
 
 
 def advice(where: str, value: object) -> str:
-    """What to write for a value that is no whole number, as the end of a sentence."""
+    """Return an error message suffix that suggests how to write `value` as an integer."""
     if isinstance(value, float):
         return "; write a whole number, without a point"
     if not isinstance(value, str):
@@ -134,11 +135,11 @@ def advice(where: str, value: object) -> str:
 
 
 def shown(where: str, value: object) -> str:
-    """A value in an error: nothing that may be a secret, and not much."""
+    """Format a value for an error message, truncating long values and hiding possible secrets."""
     if "secret" in where or "sha256" in where or (where == "$" and isinstance(value, str)):
-        # A file that is a single text may be the secret itself, given in place of the configuration.
+        # A file that is one string may be the secret file, passed as the configuration by mistake.
         return "(the value is not shown)"
-    # A list or mapping at a wrong place may hold the secret further down: its kind is enough.
+    # A misplaced list or mapping may contain the secret, so show only its type.
     if isinstance(value, dict | list):
         return "got a mapping" if isinstance(value, dict) else "got a list"
     text = value.written if isinstance(value, Ambiguous) else repr(value)
@@ -156,7 +157,7 @@ def _section(value: dict[Any, Any], struct: type[msgspec.Struct], where: str) ->
             )
         field = fields.get(name)
         if field is None:
-            kept[name] = each  # told by the conversion, which knows that there is no such setting
+            kept[name] = each  # msgspec reports the unknown setting during conversion
         elif each is not None or field.required:
             kept[name] = settled(each, hints[field.name], f"{where}.{name}")
     return kept
@@ -187,10 +188,10 @@ def _text(value: Any, where: str) -> Any:
     if isinstance(value, dict | list):
         return value
     if value is None:
-        detail = "nothing stands there, or ~ alone, which means nothing in YAML"
+        detail = "the value is empty or ~, which YAML reads as null"
     elif isinstance(value, bool):
-        detail = "YAML reads yes, no, on and off so; write it in quotation marks"
+        detail = "YAML reads yes, no, on and off as booleans; write it in quotation marks"
     else:
         detail = "write it in quotation marks"
-    kind = {"NoneType": "null", "Ambiguous": "int"}.get(type(value).__name__, type(value).__name__)
+    kind = {"NoneType": "null", "AmbiguousInteger": "int"}.get(type(value).__name__, type(value).__name__)
     raise Unclear(where, f"Expected `str`, got `{kind}`: {shown(where, value)}; {detail}")

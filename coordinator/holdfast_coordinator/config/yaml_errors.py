@@ -1,7 +1,7 @@
-"""Why a text is not YAML, and which line to correct.
+"""Translation of YAML parser errors into the line to correct and a hint.
 
-Rule: the parser often gives up in a later line than the one that is wrong. So mistakes that people make are described here, each
-with its own line. Nothing of the text is shown, because it may be a secret. This module does not know which settings there are.
+The parser often fails on a later line than the wrong one, so common mistakes are traced back. Messages never quote the
+file, which may contain a secret.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _HYPHEN: Final = "each entry of a list begins with a hyphen and a space"
 
 class _Mistake(NamedTuple):
     message: str
-    """What the parser says begins so: where it was, if it tells that, and what it found."""
+    """A regular expression that matches the start of the parser's error message."""
     is_where_it_began: bool
-    """The line is that in which the parser began what it could not end."""
+    """Whether to report the line where the unfinished construct starts instead of where parsing failed."""
     detail: str
 
 
@@ -31,7 +31,7 @@ _MISTAKES: Final = (
     _Mistake(
         "while scanning a double-quoted scalar",
         False,
-        "a backslash has a meaning between double quotation marks; write single ones",
+        "a backslash starts an escape in double quotation marks; use single quotation marks",
     ),
     _Mistake(
         "while parsing a flow mapping", True, "a comma or the } that belongs to this { is missing"
@@ -58,14 +58,14 @@ _MISTAKES: Final = (
         ".*expected <block end>, but found '<scalar>'", False, f"more follows the value; {_QUOTE}"
     ),
     _Mistake(
-        "expected a single document", False, "a second document begins here; there can be one"
+        "expected a single document", False, "a second document begins here; only one YAML document is allowed"
     ),
 )
-"""The first that fits is it."""
+"""Common YAML syntax errors and their hints; the first match wins."""
 
 
 def described(error: MarkedYAMLError, text: str) -> tuple[int | None, str, str]:
-    """The line, from 1, the column, and what to correct there."""
+    """Return the one-based line, the column and a correction hint for a YAML syntax error."""
     mark = error.problem_mark
     problem = error.problem or "it cannot be read"
     if mark is None:
@@ -86,7 +86,7 @@ def _place(mark: Mark) -> tuple[int, str]:
 
 
 def _second_colon(mark: Mark, lines: list[str]) -> tuple[int, str, str]:
-    """A name where only the rest of a value can be: the value of this line, or that of a line above, which goes on here."""
+    """Find the cause of "mapping values are not allowed": an extra colon, a missing colon, or wrong indentation."""
     if re.search(r":\s", lines[mark.line][: mark.column]):
         return *_place(mark), f"a second colon; {_QUOTE}"
     for above in range(mark.line - 1, -1, -1):

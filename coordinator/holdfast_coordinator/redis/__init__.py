@@ -1,20 +1,22 @@
-"""The Redis port of a node: locks for clients that speak Redis.
+"""A Redis-compatible port that serves Holdfast locks to Redis lock clients.
 
-    stream.py       one connection: its requests in order, and the answers
-    connection.py   one client: what becomes of its requests, transactions
-    introduction.py who it is, and what clients ask when they connect
-    protocol.py     RESP2 and RESP3 as bytes
-    commands.py     what is served, each command over a `View`
-    scripts.py      the scripts of EVAL, run by the evaluator in `lua/`
-    view.py         keys as these clients see them, over the lock table; what a request writes becomes ONE operation of the table
-    requests.py     from a request to the log and back
-    together.py     clients that ask at the same time share an entry of the log
-    shortcuts.py    the usual SET NX and the usual release, without a view
-    redisson.py     the locks of Redisson, which are hashes
-    signals.py      waiting for a lock with BLPOP; subscriptions.py: with SUBSCRIBE
-    keeper.py       renews the locks that were taken without a time
+    server.py           the listening socket
+    stream.py           ordering and flow control of one connection
+    connection.py       command dispatch and transactions of one client
+    handshake.py        authentication and connection setup commands
+    protocol.py         RESP2 and RESP3 parsing and encoding
+    commands.py         the supported key commands
+    scripts.py, lua/    the script cache and the Lua interpreter
+    view.py             Redis keys on top of the lock table; a request's writes become one operation
+    requests.py         submission and retry of requests
+    request_batcher.py  batching of concurrent requests into one log entry
+    fast_path.py        direct translation of SET NX and of the standard release script
+    redisson.py         Redisson's hash-based locks
+    signals.py          waiting for a lock with BLPOP
+    subscriptions.py    waiting for a lock with SUBSCRIBE
+    lease_renewal.py    renewal of locks without a TTL
 
-Rule: a key is a lock and nothing else. A lock taken here is a hold of the same table that every other client sees.
+Every key is a lock in the same lock table that all other clients use.
 """
 
 from holdfast_coordinator.redis.server import RedisFailure, RedisServer, start_redis

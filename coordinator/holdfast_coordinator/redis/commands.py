@@ -1,7 +1,7 @@
-"""The commands about locks, each over a `View`: what it reads and writes there, and what it answers.
+"""The supported Redis key commands, implemented on a `KeyspaceView` without I/O.
 
-Rule: pure. `COMMANDS` is the only place that says what is served, for requests, transactions and scripts alike. What Redis would do
-and a lock cannot (a list, a counter, a time of day) is refused with a sentence that says what this port is for.
+`COMMANDS` is the single list of these commands for requests, transactions and scripts. Redis features that do not map to
+locks (lists, counters, absolute expiry times) are rejected with an explanation.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ if TYPE_CHECKING:
 _INTEGER_DIGITS_MAX: Final = 15
 
 _NO_LIST: Final = (
-    "this port does not list locks: `holdfast ls` does; GET, TTL and EXISTS look at one"
+    "this port does not list locks; use `holdfast ls`, or GET, TTL and EXISTS for a single lock"
 )
 _ONE_SERVER: Final = (
-    "this port is a single server to its clients: give them one address, "
-    "without their mode for Redis Cluster or Sentinel"
+    "this port acts as a single server: give the client one address and turn off its Redis Cluster or Sentinel mode"
 )
 _INSTEAD: Final = dict.fromkeys((b"KEYS", b"SCAN", b"DBSIZE", b"RANDOMKEY"), _NO_LIST) | {
     b"CLUSTER": _ONE_SERVER,
     b"SENTINEL": _ONE_SERVER,
 }
-"""Not served, and what helps. rueidis goes on with a single server if the answer to CLUSTER has the word `cluster`."""
+"""Error messages for unsupported commands that have an alternative.
+
+The rueidis client falls back to single-server mode if the reply to CLUSTER contains the word `cluster`.
+"""
 
 Command = Callable[["View", list[bytes]], Reply]
 
 
 def execute(view: View, arguments: list[bytes]) -> Reply:
-    """Run one command. Raises `CommandError`."""
+    """Run one Redis command against `view` and return its reply, or raise `CommandError`."""
     name = arguments[0].upper()
     found = COMMANDS.get(name)
     if found is None:
@@ -44,7 +46,7 @@ def execute(view: View, arguments: list[bytes]) -> Reply:
             raise CommandError(f"ERR {_INSTEAD[name]}")
         raise CommandError(
             f"ERR unknown command '{shown(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
-            "them), not other data; docs/guide/redis-port.md lists what it knows"
+            "them), not other data; docs/guide/redis-port.md lists the supported commands"
         )
     command, count_min, count_max = found
     if not count_min <= len(arguments) - 1 <= count_max:
@@ -53,11 +55,12 @@ def execute(view: View, arguments: list[bytes]) -> Reply:
 
 
 def shown(name: bytes) -> str:
-    """What a client sent, in a sentence."""
+    """Truncate and decode a client's argument for use in an error message."""
     return name[:32].decode("ascii", "replace")
 
 
 def integer(text: bytes) -> int:
+    """Parse a decimal command argument, or raise `CommandError`."""
     digits = text.removeprefix(b"-")
     if not digits.isdigit() or len(digits) > _INTEGER_DIGITS_MAX:
         raise CommandError("ERR value is not an integer or out of range")
@@ -65,6 +68,7 @@ def integer(text: bytes) -> int:
 
 
 def exactly(arguments: list[bytes], count: int, command: str) -> list[bytes]:
+    """Return `arguments` if there are exactly `count` of them, or raise `CommandError`."""
     if len(arguments) != count:
         raise CommandError(f"ERR wrong number of arguments for '{command}' command")
     return arguments
@@ -90,7 +94,7 @@ def _set(view: View, arguments: list[bytes]) -> Reply:
         elif option == b"GET":
             gives_old = True
         elif option in (b"EXAT", b"PXAT"):
-            raise CommandError("ERR a lock ends after a time (EX, PX), not at a time of day")
+            raise CommandError("ERR absolute expiry times (EXAT, PXAT) are not supported; use EX or PX")
         else:
             raise CommandError("ERR syntax error")
     lock = view.get(key)
@@ -172,7 +176,7 @@ def _remaining(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
 
 def _expire(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
     if len(arguments) > 2:
-        raise CommandError("ERR the time of a lock is set without NX, XX, GT and LT here")
+        raise CommandError("ERR the options NX, XX, GT and LT of EXPIRE are not supported; omit them")
     time_ms = integer(arguments[1]) * (1000 if seconds else 1)
     if lock_of(arguments[0]) is not None:
         return 1
@@ -196,30 +200,30 @@ def _delete(view: View, arguments: list[bytes]) -> Reply:
 
 
 def _is_no_lock(name: bytes) -> bool:
-    """What clients keep beside their locks, and is not kept here."""
+    """Return whether `name` is a lock library's signal or latch key, which is not stored."""
     return lock_of(name) is not None or name.startswith(redisson.LATCH)
 
 
 def _publish(_view: View, arguments: list[bytes]) -> Reply:
-    """Who waits for a lock is told by the lock itself (`subscriptions`)."""
+    """Accept and discard a Redisson unlock message; subscribers are notified from the lock table instead."""
     if redisson.lock_of_channel(arguments[0]) is None:
         raise CommandError(
-            "ERR this port serves locks, not messages; PUBLISH is known for the channels of Redisson's locks"
+            "ERR this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
         )
     return 0
 
 
 def _push(_view: View, arguments: list[bytes]) -> Reply:
-    """Who waits for a lock is told by the lock itself (`signals`)."""
+    """Accept and discard a python-redis-lock signal; waiters are notified from the lock table instead."""
     if lock_of(arguments[0]) is None:
         raise CommandError(
-            "ERR this port serves locks, not lists; LPUSH is known for the signals of python-redis-lock"
+            "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
         )
     return 1
 
 
 def _delete_if(view: View, arguments: list[bytes]) -> Reply:
-    """`DELEX key [IFEQ value | IFNE value]`."""
+    """Handle `DELEX key [IFEQ value | IFNE value]`, a conditional delete."""
     if len(arguments) == 1:
         return _delete(view, arguments)
     if len(arguments) != 3 or arguments[1].upper() not in (b"IFEQ", b"IFNE"):
@@ -232,7 +236,7 @@ def _delete_if(view: View, arguments: list[bytes]) -> Reply:
 
 
 def release(view: View, name: bytes, text: bytes) -> Reply:
-    """GET, and DEL if it is this text."""
+    """Delete the lock `name` if its value equals `text`, and return the number of deleted keys."""
     if _is_no_lock(name):
         return 0
     lock = view.get(name)
@@ -244,7 +248,7 @@ def _delete_if_equal(view: View, arguments: list[bytes]) -> Reply:
 
 
 def _fence(view: View, arguments: list[bytes]) -> Reply:
-    """`FENCE key [value]`: None if the lock is not held, or not with this value."""
+    """Handle `FENCE key [value]`: return the fencing token, or None if the lock is free or has another value."""
     lock = view.get(arguments[0])
     if lock is None or (len(arguments) > 1 and lock.text != arguments[1]):
         return None
@@ -288,4 +292,4 @@ COMMANDS: Final[dict[bytes, tuple[Command, int, int]]] = {
     b"DELIFEQ": (_delete_if_equal, 2, 2),
     b"FENCE": (_fence, 1, 2),
 }
-"""Each with the fewest and the most arguments that it takes."""
+"""The handler of each Redis command, with its minimum and maximum argument count."""

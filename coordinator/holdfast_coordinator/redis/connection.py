@@ -1,7 +1,7 @@
-"""One client: what becomes of its requests, and what is remembered of it (a transaction, its subscriptions).
+"""Command dispatch, transactions and subscriptions for one Redis client.
 
-Rule: whatever goes wrong with a request is answered, and the connection goes on. Nothing that a client sent is logged. Not known
-here: the bytes, and their order (`stream`).
+A failed request gets an error reply and leaves the connection open. Client data is never logged. `stream` handles the bytes
+and the order of requests.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from holdfast_coordinator.redis.protocol import (
     Status,
 )
 from holdfast_coordinator.redis.requests import Done, Request, Requests, Run
-from holdfast_coordinator.redis.scripts import answer
+from holdfast_coordinator.redis.scripts import run_script
 from holdfast_coordinator.redis.signals import Signals, lock_of
 from holdfast_coordinator.redis.subscriptions import Subscriptions
 from holdfast_coordinator.redis.view import CommandError, View, visible_key
@@ -47,15 +47,18 @@ WATCHED_KEYS_MAX: Final = 64
 
 
 class Later:
-    """Instead of an answer: it comes when its outcome is known."""
+    """A marker that a command handler returns when its response will be sent asynchronously."""
 
 
 LATER: Final = Later()
 
 
 class Client:
-    """`answered` is called with the answer to each request, `send` with what a subscription tells. `gone` is done when the
-    connection has ended."""
+    """The dispatcher of one Redis client's commands, which holds its transaction and subscription state.
+
+    `respond` receives the response to each request, and `send` the subscription messages. The future `disconnected`
+    completes when the connection closes.
+    """
 
     def __init__(
         self,
@@ -73,45 +76,48 @@ class Client:
         self._answered = answered
         self.introduction: Final = introduction
         self.run: Run | Call | None = None
-        """The last request about locks."""
+        """The most recent request that was run against the lock table."""
         self._waiting: asyncio.Task[None] | None = None
         self._queued: list[list[bytes]] | None = None
         self._is_spoiled = False
-        """A request of the transaction was refused when it was queued."""
+        """Whether a command was rejected while queueing, so that EXEC must abort the transaction."""
         self._watched: dict[bytes, int | None] = {}
         self._subscriptions = Subscriptions(signals, gone, send)
         self.has_quit = False
         self._command = b""
-        """Of the last request."""
+        """The command name of the most recent request, for the error log."""
 
     def ask(self, request: list[bytes]) -> None:
-        """One request. Not before the one before was answered."""
+        """Handle one request; the previous request must already have its response."""
         try:
             answer = self._answer(request)
-        except Exception as error:  # noqa: BLE001 - a fault of ours costs one request
+        except Exception as error:  # noqa: BLE001 - an internal error fails only this request
             self._failed(error)
         else:
             if not isinstance(answer, Later):
                 self._answered(answer)
                 if self._subscriptions.is_due:
-                    self._subscriptions.begin()
+                    self._subscriptions.start_notifications()
 
     def end(self) -> None:
-        """Nobody waits for an answer any more."""
+        """Cancel the request in progress, because the connection is being aborted."""
         if self.run is not None:
             self.run.abandon()
         if self._waiting is not None:
             self._waiting.cancel()
 
     def wait_no_more(self) -> None:
-        """The client sends no more. Most likely it has ended, and would be told of a lock in place of one that still waits."""
+        """End a pending BLPOP after the client has closed its side of the connection.
+
+        The client has probably exited, and would otherwise consume a wake-up meant for a live waiter.
+        """
         if self._waiting is not None and not self._waiting.done():
             self._waiting.cancel()
             self._answered(NO_ARRAY)
 
     @property
     def ordinary(self) -> Caller | None:
-        """Whose ordinary requests may take the short way (`shortcuts`). None: none may."""
+        """The caller if this connection's requests may use the fast path, otherwise None."""
         introduction = self.introduction
         if (
             self._queued is not None
@@ -124,9 +130,9 @@ class Client:
         return caller if caller.may_all else None
 
     def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
-        """An ordinary request was not done. It is either tried again, over the table as it is now, or answered with an error."""
+        """Retry a failed fast-path request on the general path, or respond with its error."""
         request = RequestReader().only(call.data)
-        assert request is not None  # noqa: S101 - it was read before
+        assert request is not None  # noqa: S101 - the fast path has already parsed these bytes
         if type(call.operation) is Acquire:
             again: Request = partial(execute, arguments=request)
         else:
@@ -145,7 +151,7 @@ class Client:
         if own is not None:
             return own(self, request[1:])
         if name in ASKED:
-            return self.introduction.answer(name, request[1:])
+            return self.introduction.handle_command(name, request[1:])
         return self._begin(partial(execute, arguments=request))
 
     def _begin(self, request: Request, done: Done | None = None) -> Later:
@@ -170,7 +176,7 @@ class Client:
             command=shown(self._command) if self._command.upper() in COMMANDS else "other",
         )
         return Failure(
-            "ERR an unexpected fault, logged by this node; whether the request took effect is unknown"
+            "ERR internal error (see the node's log); whether the request took effect is unknown"
         )
 
     def _ping(self, arguments: list[bytes]) -> Reply:
@@ -183,12 +189,12 @@ class Client:
         return OK
 
     def _wait_for_signal(self, arguments: list[bytes]) -> Later:
-        """`BLPOP lock-signal:NAME seconds`; 0 seconds: without an end."""
+        """Handle `BLPOP lock-signal:NAME seconds` by waiting for the lock to be free; 0 means no timeout."""
         signal, seconds = exactly(arguments, 2, "blpop")
         lock = lock_of(signal)
         if lock is None:
             raise CommandError(
-                "ERR this port serves locks, not lists; BLPOP is known for the signals of python-redis-lock"
+                "ERR this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
             )
         key = visible_key(self.introduction.caller.identity, lock)
         self._waiting = asyncio.create_task(self._wait(signal, key, _seconds(seconds)))
@@ -222,7 +228,7 @@ class Client:
                 "ERR Number of keys can't be greater than number of args, or negative"
             )
         keys, rest = arguments[2 : 2 + count], arguments[2 + count :]
-        return self._begin(partial(answer, script, keys=keys, arguments=rest))
+        return self._begin(partial(run_script, script, keys=keys, arguments=rest))
 
     def _script_command(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -265,7 +271,7 @@ class Client:
         if request[0].upper() not in COMMANDS:
             raise CommandError(f"ERR '{shown(request[0])}' cannot be used in a transaction here")
         if len(queued) >= TRANSACTION_COMMANDS_MAX:
-            raise CommandError(f"ERR a transaction has at most {TRANSACTION_COMMANDS_MAX} requests")
+            raise CommandError(f"ERR a transaction has at most {TRANSACTION_COMMANDS_MAX} requests; split it")
         queued.append(request)
         return Status("QUEUED")
 
@@ -292,13 +298,13 @@ class Client:
 
 
 def _stands(view: View, name: bytes) -> int | None:
-    """What a watched key is known by: the token of its hold."""
+    """Return the version of a key for WATCH: the fencing token of its hold, or None if the key is free."""
     lock = view.get(name)
     return None if lock is None else lock.fence or 0
 
 
 def _seconds(text: bytes) -> float | None:
-    """Of a wait; None: without an end."""
+    """Parse a BLPOP timeout in seconds; 0 means no timeout and returns None."""
     digits = text.replace(b".", b"", 1)
     if not digits.isdigit() or len(digits) > 15:
         raise CommandError("ERR timeout is not a float or out of range")
@@ -326,7 +332,7 @@ _OWN: Final[dict[bytes, Callable[[Client, list[bytes]], Answer | Later]]] = {
     b"DISCARD": Client._discard,
     b"EXEC": Client._exec,
 }
-"""What a connection answers itself. Everything else is in `introduction.ASKED` and `commands.COMMANDS`."""
+"""The handlers of the commands that depend on connection state, such as transactions and subscriptions."""
 
 _NOT_QUEUED: Final = frozenset(
     {b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"QUIT", b"HELLO", b"AUTH"}

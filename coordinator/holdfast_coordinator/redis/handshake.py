@@ -1,6 +1,6 @@
-"""Who is on a connection, and what clients ask when they connect.
+"""Authentication and the setup commands (HELLO, AUTH, CLIENT, INFO) of a Redis connection.
 
-Rule: pure; nothing here looks at a lock.
+Nothing here reads the lock table or does I/O.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
 
 REDIS_VERSION: Final = b"8.4.0"
-"""Clients go by it: from 8.4 on they use SET IFEQ and DELEX in place of transactions."""
+"""The Redis version reported to clients; from 8.4 on they use SET IFEQ and DELEX instead of transactions."""
 
 
 class Introduction:
-    """`certificate`: what TLS has verified of the caller, if anything. `nodes`: how many the cluster has. `version`: of the
-    protocol."""
+    """The identity, client name and RESP version of one Redis connection.
+
+    `certificate` is the verified TLS client certificate, if any. `node_count` is the size of the cluster.
+    """
 
     def __init__(
         self,
@@ -45,16 +47,16 @@ class Introduction:
         self._name = b""
         self._library = b""
         self.known: Caller | None = None
-        """The caller, as asked for last; None: something has changed since."""
+        """The cached `caller`, or None after a command that may have changed it."""
 
-    def answer(self, name: bytes, arguments: list[bytes]) -> Reply:
-        """To one of `ASKED`. Raises `CommandError`."""
+    def handle_command(self, name: bytes, arguments: list[bytes]) -> Reply:
+        """Run one of the `HANDSHAKE_COMMANDS` and return its reply, or raise `CommandError`."""
         self.known = None
         return ASKED[name](self, arguments)
 
     @property
     def caller(self) -> Caller:
-        """Raises `CommandError` before the client has said who it is."""
+        """The authenticated caller; raises `CommandError` before authentication."""
         if self.known is None:
             if self.identity is None:
                 raise CommandError("NOAUTH Authentication required.")
@@ -64,7 +66,7 @@ class Introduction:
 
     @property
     def _owner(self) -> str:
-        """How `holdfast ls` shows the holder: by the name that the client gave itself, else by its library and where it is."""
+        """The owner shown in lock listings: the client's name, or else its library and address."""
         name = self._name.decode(errors="replace")
         if name:
             return name
@@ -108,10 +110,10 @@ class Introduction:
         return OK
 
     def _authenticate(self, token: bytes, user: bytes) -> None:
-        """The password is the bearer token of an identity of `access`; the user is its name, or `default`."""
+        """Authenticate with a bearer token as the password, and the identity's name or `default` as the user."""
         if self._access is None:
             raise CommandError(
-                "ERR AUTH was sent, and this cluster asks nobody who they are (access in cluster.yml)"
+                "ERR AUTH was sent, but authentication is disabled; remove the password, or set access in cluster.yml"
             )
         identity: Identity | None = self._access.of_bearer(token)
         if identity is None or user not in (b"default", b"", (identity.name or "").encode()):
@@ -122,7 +124,7 @@ class Introduction:
         return exactly(arguments, 1, "echo")[0]
 
     def _select(self, arguments: list[bytes]) -> Reply:
-        """All databases are the one lock table."""
+        """Accept SELECT for any database number; all databases share one lock table."""
         if integer(exactly(arguments, 1, "select")[0]) < 0:
             raise CommandError("ERR DB index is out of range")
         return OK
@@ -171,17 +173,17 @@ class Introduction:
     def _config(self, arguments: list[bytes]) -> Reply:
         if arguments and arguments[0].upper() == b"GET":
             return {}
-        raise CommandError("ERR the configuration is cluster.yml")
+        raise CommandError("ERR CONFIG cannot change settings; edit cluster.yml instead")
 
     def _wait(self, arguments: list[bytes]) -> Reply:
-        """Every answer has waited for a majority, which is this many nodes besides one."""
+        """Handle WAIT by returning the number of followers in a quorum, which every write has already reached."""
         exactly(arguments, 2, "wait")
         return self._nodes // 2
 
 
 def _name(text: bytes) -> bytes:
     if len(text) > wire.CONTEXT_BYTES_MAX or not text.decode(errors="replace").isprintable():
-        raise CommandError(f"ERR a name has up to {wire.CONTEXT_BYTES_MAX} printable characters")
+        raise CommandError(f"ERR a client name must be at most {wire.CONTEXT_BYTES_MAX} printable characters")
     return text
 
 
@@ -196,4 +198,4 @@ ASKED: Final[dict[bytes, Callable[[Introduction, list[bytes]], Reply]]] = {
     b"CONFIG": Introduction._config,
     b"WAIT": Introduction._wait,
 }
-"""What is answered here."""
+"""The handlers of the connection setup commands, by command name."""

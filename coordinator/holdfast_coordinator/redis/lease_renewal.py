@@ -1,7 +1,7 @@
-"""Locks that were taken without a time have the longest lease that the table knows, and are renewed here.
+"""Background renewal of Redis locks that were set without a TTL.
 
-Rule: every node does it for all of them, so that one node is enough. Renewing twice does no harm. Such a lock therefore ends only
-when it is deleted, or when no node had a Redis port for as long as the longest lease lasts.
+Such a lock has the maximum lease. Every node renews all of them, so one running node is enough; duplicate renewals are
+harmless. The lock ends only when it is deleted, or when no node has served a Redis port for a whole lease.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
 
 LOOKS_PER_LEASE: Final = 24
-"""Once an hour, at a lease of a day."""
+"""Renewal scans per lease period: hourly for a lease of one day."""
 
 RENEWED_AT_ONCE: Final = 100
-"""They go on their way together, in one or two entries."""
+"""Number of renewals submitted together, which share one or two log entries."""
 
 LOOKED_AT_ONCE: Final = 1_000
-"""Sessions in one turn of the loop: a tenth of a millisecond."""
+"""Number of sessions scanned before yielding to the event loop, about 0.1 ms of work."""
 
 
 async def keep(node: NodePort, ttl_ms_max: int) -> None:
-    """Renew them until it is cancelled."""
+    """Periodically renew all Redis locks without a TTL, until cancelled."""
     while True:
         await asyncio.sleep(ttl_ms_max / 1000 / LOOKS_PER_LEASE)
         await renew(node)
 
 
 async def renew(node: NodePort) -> None:
-    """Renew each that another node has not renewed lately."""
+    """Renew the Redis locks without a TTL that no node has renewed recently."""
     due = []
     for session in await _without_end(node):
         machine = await node.whole()
         if _is_due(machine, session):
             due.append(session)
     for begin in range(0, len(due), RENEWED_AT_ONCE):
-        # Whatever comes of it: what could not be renewed is due at the next look, of which there are many.
+        # Outcomes are ignored: the next scan retries a failed renewal long before the lease expires.
         batch = due[begin : begin + RENEWED_AT_ONCE]
         await asyncio.gather(*(node.submit(RenewSession(session)) for session in batch))
 

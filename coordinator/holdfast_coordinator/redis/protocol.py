@@ -1,7 +1,7 @@
-"""RESP2 and RESP3 as bytes: what clients send becomes lists of arguments, and replies become bytes.
+"""Parsing of Redis requests and encoding of replies, in RESP2 and RESP3.
 
-Rule: pure, and bounded before anything is kept. A request that is too large is read to its end and thrown away, so that the
-connection is usable afterwards. Bytes that are no request raise `ProtocolError`: nothing after them can be understood.
+Sizes are checked before data is buffered. An oversized request is read and discarded, so the connection stays usable.
+Malformed input raises `ProtocolError`, after which the stream cannot be parsed further.
 """
 
 from __future__ import annotations
@@ -10,49 +10,51 @@ from dataclasses import dataclass
 from typing import Final
 
 ARGUMENTS_MAX: Final = 256
-"""Of one request: 64 keys with a value each, and room to spare."""
+"""Maximum arguments per request: 64 keys with their values, with room to spare."""
 
 REQUEST_BYTES_MAX: Final = 64 * 1024
-"""All arguments of a request together: a script, and the names of many keys."""
+"""Maximum total size of a request's arguments, enough for a script and many keys."""
 
 ONE_READ_BYTES_MAX: Final = 16 * 1024
-"""A request that came in one piece is no larger."""
+"""Maximum size of a request that is parsed in one pass, without buffering."""
 
 LINE_BYTES_MAX: Final = 1_024
-"""A length, or a request typed by hand."""
+"""Maximum size of a length header or an inline command."""
 
 DISCARDED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""What a client may announce as one argument: the limit of Redis itself. It is read and thrown away."""
+"""Maximum size of an oversized argument that is skipped without closing the connection; Redis's own limit."""
 
 DISCARDED_ARGUMENTS_MAX: Final = 1024 * 1024
-"""Likewise."""
+"""Maximum argument count of an oversized request that is skipped without closing the connection."""
 
 _LENGTHS: Final = {length: b"$%d" % length for length in range(256)}
-"""What announces an argument of this length. Larger ones are read step by step."""
+"""Precomputed RESP length headers for short arguments; longer ones use the incremental parser."""
 
 _HTTP: Final = frozenset({b"POST", b"HOST:"})
-"""A web page can make a browser send a request to this port, and its lines would be run as commands. Redis itself ends the
-connection at these two words."""
+"""Words that reveal an HTTP request and close the connection, as in Redis.
+
+Otherwise a web page could make a browser send a request whose lines would run as commands.
+"""
 
 
 class ProtocolError(Exception):
-    """These bytes are not the protocol of Redis. Answer it, and close the connection."""
+    """The input is not valid RESP; reply with an error and close the connection."""
 
 
 class SpeaksHttp(ProtocolError):
-    """They are a request of HTTP, from a browser or from somebody with the wrong address."""
+    """An HTTP request arrived on the Redis port."""
 
     def __init__(self) -> None:
         super().__init__("this port speaks the protocol of Redis, not HTTP")
 
 
 class TooLarge(Exception):
-    """The request was larger than the bounds, and has been read to its end. Answer it, and go on."""
+    """A request exceeded the size limits and was discarded; reply with an error and keep the connection."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A reply such as `OK`."""
+    """A RESP simple string reply, such as `OK`."""
 
     text: str
 
@@ -62,27 +64,27 @@ OK: Final = Status("OK")
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An error as a reply. Begins with its code: `ERR ...`."""
+    """A RESP error reply, whose text starts with an error code such as `ERR`."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Push:
-    """What RESP3 parts from the answers to requests: the state of a subscription, and messages."""
+    """A RESP3 push message: a subscription confirmation or a published message."""
 
     items: list[Reply]
 
 
 @dataclass(frozen=True, slots=True)
 class Several:
-    """Answers to one request, each of them whole."""
+    """Multiple push messages that respond to one SUBSCRIBE or UNSUBSCRIBE."""
 
     replies: list[Push]
 
 
 class NoArray:
-    """Instead of an array: nothing came in time, or a transaction was not run."""
+    """The RESP null array, returned when BLPOP times out or a watched transaction aborts."""
 
 
 NO_ARRAY: Final = NoArray()
@@ -96,29 +98,31 @@ Answer = Reply | Push | Several
 
 
 class RequestReader:
-    """`feed` takes what has come; `next` gives the requests in it, one after the other. `only` does both for most of them."""
+    """An incremental parser of Redis requests: call `feed` with received bytes, then `next` until it returns None."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._position = 0
         self._arguments: list[bytes] = []
         self._missing = 0
-        """Arguments that are still to come of the present request."""
+        """The number of arguments of the current request that have not arrived yet."""
         self._length: int | None = None
-        """Of the argument that is being read."""
+        """The length of the argument being read, or None before its header."""
         self._size = 0
         self._is_too_large = False
 
     @property
     def is_between_requests(self) -> bool:
+        """Whether the buffer is empty and no request is partly parsed."""
         return not self._missing and self._position == len(self._buffer)
 
     @property
     def unread_bytes(self) -> int:
+        """The number of buffered bytes that have not been parsed."""
         return len(self._buffer) - self._position
 
     def only(self, data: bytes) -> list[bytes] | None:
-        """What has come is one request, and nothing else is here: found at a stroke. None: `feed` it, it is read step by step."""
+        """Parse `data` if it is exactly one request and nothing is buffered; otherwise return None."""
         if self._missing or self._position != len(self._buffer) or len(data) > ONE_READ_BYTES_MAX:
             return None
         parts = data.split(b"\r\n")
@@ -130,12 +134,18 @@ class RequestReader:
         return arguments
 
     def feed(self, data: bytes) -> None:
+        """Append received bytes to the parse buffer."""
         del self._buffer[: self._position]
         self._position = 0
         self._buffer += data
 
     def next(self) -> list[bytes] | None:
-        """The next request; None: more has to come first. Raises `TooLarge` in place of a request, and `ProtocolError`."""
+        """Return the next complete request, or None if more data is needed.
+
+        Raises:
+            RequestTooLarge: The request was discarded. Parsing can continue.
+            ProtocolError: The input is malformed.
+        """
         while not self._missing:
             line = self._line()
             if line is None:
@@ -209,7 +219,7 @@ def _number(line: bytes, maximum: int, what: str) -> int:
 
 
 def encode(reply: Answer, version: int) -> bytes:
-    """`reply` as RESP2 or RESP3."""
+    """Encode a reply in RESP `version` 2 or 3."""
     if reply is OK:
         return b"+OK\r\n"
     if isinstance(reply, int):

@@ -1,11 +1,11 @@
-"""The locks of Redisson: a hash of one field, which names a thread, with the number of times that it has entered.
+"""Support for Redisson's reentrant locks: a hash whose single field maps a thread to its hold count.
 
-    HINCRBY lock thread 1 · HEXISTS · HGET · HLEN      over a lock whose text is "thread (1)"
-    PUBLISH redisson_lock__channel:{lock} 0            nothing is sent: see `signals`
-    redisson_unlock_latch:{lock}:request               nothing is kept
+    HINCRBY, HEXISTS, HGET                    operate on a lock with the value "thread (1)"
+    PUBLISH redisson_lock__channel:{lock} 0   is discarded; `signals` wakes the waiters
+    redisson_unlock_latch:{lock}:request      is not stored
 
-Rule: pure. A lock has one owner, so a hash has one field. The latch would tell a client that repeats an unlock, because the answer
-was lost, that the first one was done; without it that client is told that it does not hold the lock.
+Redisson uses the latch key to recognize a retried unlock whose first response was lost. Without it, such a retry reports
+that the client does not hold the lock.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ LATCH: Final = b"redisson_unlock_latch:"
 
 
 def lock_of_channel(channel: bytes) -> bytes | None:
-    """The lock that a channel belongs to; None: it belongs to none."""
+    """Return the lock name for a Redisson channel, or None for any other channel."""
     if not channel.startswith(CHANNEL):
         return None
     name = channel[len(CHANNEL) :]
-    # Redisson puts a name without braces into some.
+    # Redisson wraps a name in braces unless it already contains some.
     return name[1:-1] if name[:1] == b"{" and name.find(b"}") == len(name) - 1 else name
 
 
 def increase(view: View, arguments: list[bytes]) -> Reply:
-    """`HINCRBY key field count`."""
+    """Handle `HINCRBY key field count` by changing the hold count of a reentrant lock."""
     name, field, by = arguments
     lock = view.get(name)
     entered = 0 if lock is None else _entered(lock.text, field)
     if entered is None or not by.removeprefix(b"-").isdigit():
         raise CommandError(
-            "ERR this port serves locks: a hash has one field, as in Redisson's RLock, which counts how often its owner has entered"
+            "ERR this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
         )
     entered += int(by)
     view.set(name, b"%b (%d)" % (field, entered), None if lock is None else view.remaining_ms(name))
@@ -46,19 +46,19 @@ def increase(view: View, arguments: list[bytes]) -> Reply:
 
 
 def get(view: View, arguments: list[bytes]) -> Reply:
-    """`HGET key field`."""
+    """Handle `HGET key field` by returning the owner's hold count, or None."""
     lock = view.get(arguments[0])
     entered = None if lock is None else _entered(lock.text, arguments[1])
     return None if entered is None else b"%d" % entered
 
 
 def exists(view: View, arguments: list[bytes]) -> Reply:
-    """`HEXISTS key field`."""
+    """Handle `HEXISTS key field` by returning 1 if `field` owns the lock."""
     return int(get(view, arguments) is not None)
 
 
 def _entered(text: bytes, field: bytes) -> int | None:
-    """How often; None: the lock is somebody else's."""
+    """Parse the hold count from a lock's value; return None if `field` is not the owner."""
     owner, _, count = text.rpartition(b" ")
     digits = count[1:-1]
     return (

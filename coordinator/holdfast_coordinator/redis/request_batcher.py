@@ -1,11 +1,11 @@
-"""What all clients of a node ask, gathered on its way to the log.
+"""Batching of concurrent Redis requests into shared log entries.
 
-Rule: an entry of the log costs as much as twenty operations, so clients that ask at the same time share one. Those that were
-answered by one entry ask again within a moment of each other: the first of many waits for the others, as long as an answer
-takes at the most. A client that is alone, or one of few, never waits.
+A log entry costs as much as twenty operations. Clients that got their responses from one entry send their next requests at
+about the same time, so the first request waits for the others, for at most one response latency. With few clients nothing
+waits.
 
-Ordinary requests (`shortcuts`) are gathered as they came, and looked at all at once: a node that wakes up for each of them would
-spend more on that than on what is asked. Whatever a shortcut does not know is given back to its connection.
+Fast-path candidates are queued as raw bytes and parsed together, which is cheaper than handling each on arrival. A request
+that the fast path cannot handle returns to its connection.
 """
 
 from __future__ import annotations
@@ -30,44 +30,45 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.view import Caller
 
 GATHERED_MIN: Final = 8
-"""So many have to have been answered. With fewer there is little to gain."""
+"""Minimum number of expected requests for which delaying a batch pays off."""
 
 GATHERED_SECONDS_MAX: Final = 0.02
-"""An answer that took longer says that there was no leader, and not how busy everybody is."""
+"""Maximum batch delay; a longer response latency indicates a leader election rather than load."""
 
 
 class Asking(Protocol):
-    """A connection whose request may be ordinary."""
+    """The interface of a connection that queues requests for the fast path."""
 
     asked: tuple[Caller, bytes] | None
-    """It, until it is looked at."""
+    """The caller and raw bytes of the queued request, until the batch is parsed."""
 
     def look(self) -> None:
-        """It is not as usual: the connection deals with it."""
+        """Handle the queued request on the general path instead of the fast path."""
 
-    def begin(self, call: Call) -> None:
-        """It is on its way to the log."""
+    def on_submitted(self, call: Call) -> None:
+        """Record that the queued request is being submitted to the log."""
 
     def told(self, call: Call, answer: bytes) -> None:
-        """It was done."""
+        """Send the encoded response to a successful fast-path request."""
 
     def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
-        """It was not done."""
+        """Handle a fast-path request that was refused or has an unknown outcome."""
 
 
 class Call(Submission):
-    """An ordinary request on its way. It is the submission itself, and there is nothing else for it: no task and no future."""
+    """A fast-path request in flight, completed by callback to avoid a task or future per request."""
 
     __slots__ = ("began", "caller", "data", "is_answered", "stream", "together")
 
     began: float
     caller: Caller
     data: bytes
-    """As it came."""
+    """The raw request bytes, kept for a retry on the general path."""
     stream: Asking
     together: Together
 
     def answer(self, outcome: Outcome | Unknown) -> None:
+        """Pass the operation's outcome to the connection and record its latency."""
         self.is_answered = True
         together = self.together
         if type(outcome) is Granted:
@@ -82,7 +83,7 @@ class Call(Submission):
             self.stream.refused(self, outcome)
 
     def abandon(self) -> None:
-        """Nobody waits for the answer any more: what it takes is given back."""
+        """Abandon the request, so that a lock granted to it is released again."""
         if not self.is_answered:
             self.is_answered = True
             if type(self.operation) is Acquire:
@@ -95,8 +96,12 @@ _new_call: Final = object.__new__
 
 
 class Together:
-    """Of one node. Whoever answers a submission counts it in `returning`. `answer_seconds`: how long one took lately.
-    `is_release` and `new_session`: see `shortcuts`."""
+    """The batcher that submits the concurrent Redis requests of one node together.
+
+    `returning` counts the clients that just got a response and are expected to send again. `latency_seconds` is the latest
+    acquire latency. `is_release` recognizes the SHA-1 of a standard release script, and `new_session` generates a session
+    id.
+    """
 
     def __init__(
         self,
@@ -110,25 +115,25 @@ class Together:
         self._new_session = new_session
         self._is_release = is_release
         self._asked: list[Asking] = []
-        """Their requests are ordinary, as far as one sees from their beginning."""
+        """The connections with a queued request whose prefix matches the fast path."""
         self._gathered: dict[str, list[Submission]] = {}
-        """By tenant."""
+        """The submissions of the current batch, by tenant."""
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._is_leaving = False
-        """What comes now belongs to those that are being submitted."""
+        """Whether a flush is in progress; new submissions then join it."""
         self.returning: Final = Returning()
         self.answer_seconds = 0.0
 
-    def ask(self, stream: Asking) -> None:
-        """`stream.asked`, at once or when the others are there."""
+    def queue_fast_path(self, stream: Asking) -> None:
+        """Add a connection's unparsed request to the current batch."""
         self._asked.append(stream)
         self._count += 1
         if self._timer is None or self._count >= self.returning.count:
             self._begin_or_end()
 
     def submit(self, submission: Submission, tenant: str) -> None:
-        """The same for a request that was looked at."""
+        """Add a submission from the general path to the current batch."""
         gathered = self._gathered.get(tenant)
         if gathered is None:
             gathered = self._gathered[tenant] = []
@@ -138,7 +143,7 @@ class Together:
             self._begin_or_end()
 
     def _begin_or_end(self) -> None:
-        """The first has come, or the last."""
+        """Start the batch timer for the first request, or flush if no further requests are worth waiting for."""
         if self._timer is not None:
             self._timer.cancel()
             self._submit_all()
@@ -164,24 +169,24 @@ class Together:
                 self.node.submit_all(wanted, tenant)
 
     def _look(self) -> None:
-        """Make submissions of the requests that are as usual, and have the others looked at by their connections."""
+        """Turn the queued raw requests into submissions, returning those that need the general path to their connections."""
         streams = [each for each in self._asked if each.asked is not None]
-        asked = [each.asked for each in streams if each.asked is not None]
+        requests = [each.asked for each in streams if each.asked is not None]
         self._count -= len(self._asked) - len(streams)
         self._asked = []
         try:
             state = self.node.machine.state
         except HalfApplied:
-            found: list[Operation | None] = [None] * len(asked)
+            found: list[Operation | None] = [None] * len(requests)
         else:
-            found = shortcuts.operations(asked, state, self._is_release, self._new_session)
+            found = shortcuts.operations(requests, state, self._is_release, self._new_session)
         began, gathered = self.metrics.now(), self._gathered
-        for stream, (caller, data), operation in zip(streams, asked, found, strict=True):
+        for stream, (caller, data), operation in zip(streams, requests, found, strict=True):
             if operation is None or stream.asked is None:
                 self._count -= 1
                 stream.look()
                 continue
-            # As by `Submission(operation)`, but without a call of Python for each.
+            # Equivalent to `Submission(operation)`, without the cost of calling `__init__`.
             call = _new_call(Call)
             call.operation = operation
             call.admitted_ns = call.sequence = 0
@@ -191,7 +196,7 @@ class Together:
             call.data = data
             call.stream = stream
             call.together = self
-            stream.begin(call)
+            stream.on_submitted(call)
             tenant = caller.identity.name or ""
             if tenant in gathered:
                 gathered[tenant].append(call)

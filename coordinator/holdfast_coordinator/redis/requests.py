@@ -1,12 +1,12 @@
-"""The way of a request from a client to the lock table and back.
+"""Linearizable execution of Redis requests against the replicated lock table.
 
-    view of the table here -> run the request -> ONE operation, if it wrote -> the log -> answered from this node's own apply
+    local view -> run the request -> one operation, if it wrote -> Raft log -> local apply -> response
 
-Rule: an answer is true of a moment between request and answer. A request that wrote is confirmed by its operation, which names what
-was read. One that only read is run again after a barrier, unless this node has just applied an operation for it. A request
-whose operation was refused because the table had changed is run again: the refusal had no effect.
+A write is validated by its operation, which names the hold that it read. A read runs again after a barrier, unless this
+node has just applied an operation for it. If an operation is refused because the table changed, it had no effect and the
+request is retried.
 
-There is no task and no future for a request: the node calls `Run.answer`, as it does for the operations of the stream.
+Requests need no task or future: the node delivers outcomes by callback.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.request_batcher import Call
 
 TRIES_MAX: Final = 10
-"""Each is lost to somebody who changed the same lock in the milliseconds between."""
+"""Maximum attempts per request when other clients change the same lock concurrently."""
 
 _CHANGED: Final = frozenset(
     {
@@ -48,24 +48,24 @@ _CHANGED: Final = frozenset(
         Code.SESSION_EXPIRED,
     }
 )
-"""The table is not as it was read."""
+"""Error codes that mean the lock table changed after the request read it, so the request can be retried."""
 
 _BARRIER: Final = Barrier()
 
 _NO_SUCCESS: Final = (Refused, Unknown)
 
 Request = Callable[[View], Reply]
-"""What a client asks. It may be run several times."""
+"""A Redis request as a function of a keyspace view; it may run several times."""
 
 Done = Callable[[Reply], object]
-"""Gets what a request answered."""
+"""A callback that receives the reply of a successful request."""
 
 Failed = Callable[[Exception], object]
-"""Gets why there is no answer: a `CommandError`, or a fault of ours."""
+"""A callback that receives the `CommandError` or internal error of a failed request."""
 
 
 class Requests:
-    """What the requests of one node share. `new_session` makes an unguessable id."""
+    """The services shared by all Redis requests of a node; `new_session` generates an unguessable session id."""
 
     def __init__(
         self, node: NodePort, metrics: Metrics, rates: Rates, new_session: Callable[[], str]
@@ -80,8 +80,11 @@ class Requests:
 
 
 class Run(Submission):
-    """A request on its way: `begin` it, and `done` is called once, now or later. As a submission it is used again for the next try,
-    which begins after the answer to the one before."""
+    """One Redis request in flight on the general path, including its retries.
+
+    After `begin`, either `on_reply` or `on_error` is called once, possibly synchronously. The same object is resubmitted
+    for each attempt, after the previous outcome has arrived.
+    """
 
     __slots__ = (
         "_began",
@@ -100,7 +103,7 @@ class Run(Submission):
     def __init__(
         self, requests: Requests, caller: Caller, request: Request, done: Done, failed: Failed
     ) -> None:
-        # What `Submission` does; a call of it for each request would cost as much as all of this.
+        # `Submission.__init__` is inlined, because calling it would double the cost of this constructor.
         self.operation = _BARRIER
         self.admitted_ns = self.sequence = 0
         self.abandoned = False
@@ -112,30 +115,30 @@ class Run(Submission):
         self._failed = failed
         self._tries = 0
         self._is_fresh = False
-        """The table here is as it was at some moment since the request came."""
+        """Whether the local table has caught up since the request arrived, so that reads are linearizable."""
         self._reply: Reply = None
         self._began = 0.0
         self._waiting: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Over the table as it is now, or as soon as no entry is half applied."""
+        """Start an attempt, first waiting for a partly applied log entry to finish."""
         try:
             is_done = self._ask()
         except HalfApplied:
             self._waiting = asyncio.create_task(self._begin_when_whole())
-        except Exception as error:  # noqa: BLE001 - who asked has to know of it
+        except Exception as error:  # noqa: BLE001 - every error must reach the client
             self._failed(error)
         else:
             if is_done:
                 self._done(self._reply)
 
     def go_on(self, call: Call, outcome: Outcome | Unknown) -> None:
-        """The first try was made as an ordinary request, and did not succeed."""
+        """Take over a request whose first attempt failed on the fast path."""
         self.operation, self._began = call.operation, call.began
         self.answer(outcome)
 
     def abandon(self) -> None:
-        """Nobody waits for the answer any more: what it takes is given back."""
+        """Abandon the request, so that a lock granted to it is released again."""
         if self._waiting is not None:
             self._waiting.cancel()
         if not self.is_answered:
@@ -144,6 +147,7 @@ class Run(Submission):
             self._requests.node.abandon(self)
 
     def answer(self, outcome: Outcome | Unknown) -> None:
+        """Handle the outcome of an attempt by replying, failing or retrying."""
         self.is_answered = True
         self._requests.together.returning.count += 1
         if type(outcome) is Granted:
@@ -171,17 +175,17 @@ class Run(Submission):
             asyncio.get_running_loop().call_soon(self.begin)
         else:
             self._failed(
-                CommandError("TRYAGAIN others change this lock all the time; nothing was done")
+                CommandError("TRYAGAIN the lock kept changing concurrently; nothing was done")
             )
 
     def _ask(self) -> bool:
-        """Run the request, and submit what becomes of it. Whether `_reply` is the answer already. Raises `CommandError`."""
+        """Run the request and submit its write or a read barrier; return True if the reply is ready without either."""
         requests = self._requests
         view = View(requests.node.machine, self._caller, requests.new_session)
         operation = None
         try:
             self._reply = self._request(view)
-            operation = view.operation()
+            operation = view.build_operation()
         except CommandError:
             if self._is_fresh or not view.has_read:
                 raise
@@ -193,7 +197,7 @@ class Run(Submission):
         return False
 
     def _submit(self) -> None:
-        """Raises `CommandError`."""
+        """Submit the operation to the batcher, or raise `CommandError` if a rate limit is exceeded."""
         requests = self._requests
         if type(self.operation) is Acquire:
             self._began = requests.metrics.now()
@@ -224,9 +228,9 @@ class Run(Submission):
 
 
 def _refusal(outcome: Outcome | Unknown) -> Refused | Unknown | None:
-    """Closing a session twice is no error, and the second time nothing is released: the lock was gone already."""
+    """Return the failure in an outcome, or None; closing a session that held no lock counts as a failure."""
     if type(outcome) is Closed:
-        return None if outcome.released else Refused(Code.NOT_HELD, "it was released before")
+        return None if outcome.released else Refused(Code.NOT_HELD, "the lock was already released")
     return outcome if isinstance(outcome, _NO_SUCCESS) else None
 
 
@@ -237,7 +241,7 @@ def _is_changed(refusal: Refused | Unknown) -> bool:
 
 
 def _error(refusal: Refused | Unknown, *, wrote: bool) -> CommandError:
-    """Clients of Redis take LOADING for a server that is not ready yet, and ask again."""
+    """Convert a failed outcome to a Redis error, using the code LOADING where clients may safely retry."""
     if isinstance(refusal, Unknown) and wrote:
         return CommandError(
             f"ERR the outcome is unknown, it may have taken effect: {refusal.detail}"

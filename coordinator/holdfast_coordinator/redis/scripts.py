@@ -1,10 +1,10 @@
-"""The scripts of EVAL: kept by their SHA-1, and run over a `View`.
+"""The cache and the execution of Lua scripts for EVAL and EVALSHA.
 
-Rule: pure but for the memory of scripts, which is this node's own and bounded. A client that asks another node for a script by its
-SHA-1 is answered NOSCRIPT, as by a Redis that was started anew, and sends the script.
+Each node has its own bounded cache. A node that lacks a script replies NOSCRIPT, like a restarted Redis, and the client
+sends the source.
 
-A script is evaluated, not recognised: they change with each version of their clients. The one exception is the release of a lock,
-in the words in which most clients have it, because half of all requests are that. It does the same as if it were evaluated.
+Scripts are interpreted rather than matched, because they change between client versions. The exception is the standard
+release script, which makes up half of all requests and is run natively with the same result.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.view import View
 
 SCRIPTS_MAX: Final = 256
-"""Kept by a node; the one that was not used for longest goes first. A client has three."""
+"""Capacity of a node's LRU script cache; a typical client uses three scripts."""
 
 SCRIPT_BYTES_MAX: Final = 16 * 1024
-"""To understand a script takes some milliseconds, in which the node does nothing else."""
+"""Maximum script size; compiling this much blocks the node for a few milliseconds."""
 
 REPLY_DEPTH_MAX: Final = 8
 
@@ -44,27 +44,29 @@ RELEASES: Final = (
     redis.call('del', KEYS[1])
     return 1""",
 )
-"""As in the documentation of Redis, and as redis-py has it."""
+"""The standard lock release scripts, from the Redis documentation and from redis-py."""
 
 _RELEASES: Final = frozenset({words(each) for each in RELEASES})
 
 
 class Kept(NamedTuple):
+    """A compiled Lua script in the script cache."""
     script: Script
     is_release: bool
-    """Its words are among `RELEASES`."""
+    """Whether the script is one of the standard lock release scripts."""
 
 
 class Scripts:
+    """An LRU cache of compiled Lua scripts, keyed by SHA-1."""
     def __init__(self) -> None:
         self._kept: OrderedDict[bytes, Kept] = OrderedDict()
 
     def load(self, script: bytes) -> bytes:
-        """The SHA-1 of a script that is kept from now on. Raises `CommandError` if it is not understood."""
+        """Compile and cache a script and return its SHA-1, or raise `CommandError`."""
         digest = hashlib.sha1(script, usedforsecurity=False).hexdigest().encode()
         if digest not in self._kept:
             if len(script) > SCRIPT_BYTES_MAX:
-                raise CommandError(f"ERR a script has at most {SCRIPT_BYTES_MAX} bytes here")
+                raise CommandError(f"ERR the script has {len(script)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed")
             try:
                 self._kept[digest] = Kept(parse(script), words(script) in _RELEASES)
             except LuaError as error:
@@ -74,10 +76,11 @@ class Scripts:
         return digest
 
     def has(self, digest: bytes) -> bool:
+        """Return whether the script with this SHA-1 is cached."""
         return digest.lower() in self._kept
 
     def is_release(self, digest: bytes) -> bool:
-        """Whether it is the usual script that releases a lock."""
+        """Return whether the SHA-1 belongs to a cached standard release script."""
         kept = self._kept.get(digest)
         if kept is None or not kept.is_release:
             return False
@@ -85,10 +88,11 @@ class Scripts:
         return True
 
     def flush(self) -> None:
+        """Remove all scripts from the cache."""
         self._kept.clear()
 
     def find(self, digest: bytes) -> Kept:
-        """Raises `CommandError`."""
+        """Return the cached script with this SHA-1, or raise a NOSCRIPT `CommandError`."""
         name = digest.lower()
         if name not in self._kept:
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
@@ -97,14 +101,14 @@ class Scripts:
 
 
 def answer(kept: Kept, view: View, keys: list[bytes], arguments: list[bytes]) -> Reply:
-    """Of a script. Raises `CommandError`, and then nothing that it wrote counts."""
+    """Run a cached script and return its reply; after a `CommandError` its writes are discarded."""
     if kept.is_release and keys and arguments:
         return release(view, keys[0], arguments[0])
     return evaluate(kept.script, view, keys, arguments)
 
 
 def evaluate(script: Script, view: View, keys: list[bytes], arguments: list[bytes]) -> Reply:
-    """Run a script once over `view`. Raises `CommandError`, and then nothing that it wrote counts."""
+    """Interpret a Lua script against `view`; after a `CommandError` its writes are discarded."""
     budget = Budget()
 
     def call(values: list[Value]) -> list[Value]:
@@ -160,7 +164,7 @@ def _asked(view: View, values: list[Value]) -> Reply:
 def _said(values: list[Value]) -> str:
     text = text_of(values[0]) if values else None
     if text is None:
-        raise LuaError("a reply is text")
+        raise LuaError("redis.status_reply and redis.error_reply need a string argument")
     return text.decode(errors="replace")
 
 
@@ -186,14 +190,14 @@ def _to_lua(reply: Reply) -> Value:
 
 def _to_reply(value: Value, depth: int) -> Reply:
     if depth > REPLY_DEPTH_MAX:
-        raise LuaError("the script returns tables within tables too deeply")
+        raise LuaError(f"the script returns tables nested too deeply; the limit is {REPLY_DEPTH_MAX}")
     if value is None or value is False:
         return None
     if value is True:
         return 1
     if isinstance(value, float):
         if not abs(value) < 2**63:
-            raise LuaError("the script returns a number that is no integer of 64 bits")
+            raise LuaError("the script returns a number outside the 64-bit integer range")
         return int(value)
     if isinstance(value, bytes):
         return value

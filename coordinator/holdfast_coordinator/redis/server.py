@@ -1,7 +1,4 @@
-"""The socket of the Redis port: connections come through the same doors as those of HTTP, and with the same TLS.
-
-Rule: see `http/connections`. This module knows sockets, and nothing of what is asked.
-"""
+"""The listener of the Redis port, which shares connection limits and TLS with the HTTP server."""
 
 from __future__ import annotations
 
@@ -29,19 +26,19 @@ if TYPE_CHECKING:
     from holdfast_coordinator.server_certificates import ServerCertificate
 
 BACKLOG: Final = 1024
-"""As for HTTP."""
+"""The listen backlog of the Redis socket, the same as for HTTP."""
 
 
 IDS_AT_ONCE: Final = 64
-"""Of sessions: a call of the system for each would take a third of the time of its request."""
+"""Session ids generated per `os.urandom` call; one system call per id would take a third of a request's time."""
 
 
 class RedisFailure(Exception):
-    """The node cannot listen for clients of Redis. `str()` is a sentence for the person who started it."""
+    """The node cannot listen on its Redis address."""
 
 
 class RedisServer:
-    """A listening port. `close()` before the node stops."""
+    """The server for the Redis clients of one node; call `close` before the node stops."""
 
     def __init__(
         self, requests: Requests, access: Access | None, nodes: int, ttl_ms_max: int
@@ -59,13 +56,13 @@ class RedisServer:
     async def open(
         self, http: HttpServer, host: str, port: int, certificate: ServerCertificate | None
     ) -> None:
-        """Raises OSError."""
+        """Start listening on `host` and `port`, or raise `OSError`."""
         self._listener = Listener(http.doors, self._connection, certificate)
         await self._listener.open(host, port, BACKLOG)
         self.port = self._listener.port
 
     async def close(self) -> None:
-        """Stop listening, and end every connection. A request in progress may have taken effect."""
+        """Stop listening and abort all connections; requests in progress may have taken effect."""
         if self._listener is not None:
             self._listener.close()
         self._signals.stop()
@@ -104,8 +101,10 @@ async def start_redis(
     certificate: ServerCertificate | None = None,
     nodes: int = 1,
 ) -> RedisServer:
-    """Listen on `host`:`port` (0: any free port) for clients of Redis, beside `http`, with which it shares the bounds of
-    connections, the rates of tenants and the metrics. Raises `RedisFailure`."""
+    """Start a Redis server on `host` and `port` (0 for any free port), or raise `RedisListenError`.
+
+    The server shares connection limits, tenant rate limits and metrics with `http`.
+    """
     requests = Requests(node, http.metrics, http.rates, _session_ids().__next__)
     server = RedisServer(requests, access, nodes, machine_limits.ttl_ms_max)
     try:
@@ -118,7 +117,7 @@ async def start_redis(
 
 
 def _session_ids() -> Iterator[str]:
-    """Nobody guesses the next one."""
+    """Yield cryptographically random session ids."""
     digits = 2 * SESSION_ID_BYTES
     while True:
         drawn = os.urandom(IDS_AT_ONCE * SESSION_ID_BYTES).hex()

@@ -1,8 +1,9 @@
-"""The two requests that most locks consist of, from bytes to operation: SET with NX and a time, and the usual script that releases.
+"""The fast path from raw bytes to lock operations, for `SET NX` with a TTL and for the standard release script.
 
-Rule: pure, and no second opinion. What is made here is what the request does over a `View`, for a client that may take every lock
-(`tests/redis_port/test_shortcuts.py` compares them). Whatever is not ordinary is left to the view: a key that is taken, a time
-beyond the limits, a value that is no plain text, bytes that are not exactly one request.
+It must produce the same operation as the general path does for a client that may acquire every key;
+`tests/redis_port/test_fast_path.py` compares the two. Only the exact byte layout of these two requests matches, so any
+further option takes the general path. So do a held key, a TTL out of range, a value that is not plain text, and data that
+is not exactly one request.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ if TYPE_CHECKING:
 _TAKES: Final = (b"*6\r\n$3\r\nSET\r\n", b"*6\r\n$3\r\nset\r\n")
 _RELEASES: Final = (b"*5\r\n$7\r\nEVALSHA\r\n$40\r\n", b"*5\r\n$7\r\nevalsha\r\n$40\r\n")
 BEGINNINGS: Final = _TAKES + _RELEASES
-"""Of every request that may have a shortcut."""
+"""The byte prefixes of the requests that may qualify for the fast path."""
 
 BYTES_MAX: Final = 512
-"""None of these has more: a name, a value, and the terms."""
+"""Maximum size of a fast-path request: a key, a value and the options."""
 
 NAMES_MAX: Final = 4_096
-"""Remembered: half a megabyte. The names of locks come again and again, at least once for the release."""
+"""Capacity of the cache of validated key names (about 0.5 MB); each name recurs at least for its release."""
 
 _LENGTHS: Final = {length: b"$%d" % length for length in range(wire.CONTEXT_BYTES_MAX + 1)}
-"""What announces an argument of this length. One that is longer has no shortcut."""
+"""Precomputed RESP length headers; a longer argument takes the general path."""
 
 _IF_FREE: Final = frozenset({b"NX", b"nx"})
 _UNITS_MS: Final = {b"PX": 1, b"px": 1, b"EX": 1000, b"ex": 1000}
@@ -50,14 +51,17 @@ def operations(
     is_release: Callable[[bytes], bool],
     new_session: Callable[[], str],
 ) -> list[Operation | None]:
-    """What becomes of each request; None: ask the view. An acquire that succeeds is answered OK, a release 1. `is_release`: whether
-    a script is the usual one, by its SHA-1."""
+    """Translate each raw request into a lock operation, or into None if it needs the general path.
+
+    The reply to a successful acquire is OK, and to a release 1. `is_release` recognizes the SHA-1 of a standard release
+    script.
+    """
     standing, queues, limits = state.standing, state.queues, state.limits
     found: list[Operation | None] = []
     for caller, data in asked:
         operation: Operation | None = None
         if data.startswith(_TAKES):
-            # *6 $3 SET $4 name $4 text, and the terms, which are the same for most
+            # *6 $3 SET $4 name $4 text, then the options, which rarely vary
             parts = data.split(b"\r\n", 7)
             if len(parts) == 8:
                 _, _, _, name_length, name, text_length, text, terms = parts
@@ -104,7 +108,7 @@ def operations(
 
 @lru_cache(NAMES_MAX)
 def _plain_name(name: bytes) -> str | None:
-    """The key of a name that nobody would find fault with, and that is a lock."""
+    """Decode a printable ASCII lock name; return None if the name needs full validation or is an auxiliary key."""
     if not name.isascii() or name.startswith((SIGNAL, LATCH)):
         return None
     key = name.decode()
@@ -113,7 +117,7 @@ def _plain_name(name: bytes) -> str | None:
 
 @lru_cache
 def _ttl_ms(terms: bytes) -> int:
-    """Of `PX ms NX`, in either order and as they are sent. 0: it is something else."""
+    """Parse the TTL in milliseconds from the raw options `PX ms NX` or `EX s NX` in either order; return 0 for others."""
     parts = terms.split(b"\r\n")
     arguments = parts[1::2]
     if len(parts) != 7 or parts[::2] != [*(b"$%d" % len(each) for each in arguments), b""]:

@@ -1,8 +1,7 @@
-"""Waiting for a lock as python-redis-lock does it: `BLPOP lock-signal:NAME` until the holder of `lock:NAME` pushes there.
+"""Wake-ups for Redis clients that wait for a lock, as python-redis-lock does with `BLPOP lock-signal:NAME`.
 
-Rule: nothing is pushed, and nothing is kept. Who waits is told when the lock is free in the table as applied at this node, by
-whatever it ended: a release at another node, its time, an operator. One client is told at a time, in the order in which they came;
-the next one is told if the lock is still free a moment later.
+No list is stored. A waiter is woken when the lock is free in the local table, whether it was released, expired or was
+forced. Waiters are woken one at a time in arrival order; the next one follows if the lock is still free shortly afterwards.
 """
 
 from __future__ import annotations
@@ -19,31 +18,31 @@ SIGNAL: Final = b"lock-signal:"
 LOCK: Final = b"lock:"
 
 BETWEEN_LOOKS_SECONDS: Final = 0.005
-"""However much is applied, the keys that are waited for are looked at no more often."""
+"""Minimum interval between checks of the awaited keys, however many entries are applied."""
 
 STILL_FREE_SECONDS: Final = 0.1
-"""For a client that was told to take the lock."""
+"""Time that a woken client has to take the lock before the next waiter is woken."""
 
 
 def lock_of(signal: bytes) -> bytes | None:
-    """The lock that a signal key belongs to; None: it is no signal key."""
+    """Return the lock name for a `lock-signal:` key, or None for any other key."""
     return LOCK + signal[len(SIGNAL) :] if signal.startswith(SIGNAL) else None
 
 
 class Signals:
-    """The clients of one node that wait. `stop()` ends what runs here."""
+    """The notifier that wakes a node's waiting Redis clients when their lock becomes free."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._told_at: dict[str, float] = {}
-        """When a client was told lately that a lock is free."""
+        """The time of the latest wake-up of each key, kept for the grace period."""
         self._applied = asyncio.Event()
         self._end = node.on_applied(self._applied.set)
         self._looking: asyncio.Task[None] | None = None
 
     async def wait(self, key: str, seconds: float | None, gone: asyncio.Future[None]) -> bool:
-        """Whether `key` became free; False: the time is over (None: there is no end), or the client is `gone`."""
+        """Wait until `key` is free and return True, or return False on timeout or disconnect."""
         free: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         queue = self._waiting.setdefault(key, deque())
         queue.append(free)
@@ -64,12 +63,13 @@ class Signals:
                 del self._waiting[key]
 
     def stop(self) -> None:
+        """Stop watching the lock table."""
         self._end()
         if self._looking is not None:
             self._looking.cancel()
 
     async def _look(self) -> None:
-        """For as long as somebody waits."""
+        """Check for freed locks after each applied entry, as long as any client waits."""
         while self._waiting:
             await self._tell()
             await asyncio.sleep(BETWEEN_LOOKS_SECONDS)

@@ -1,12 +1,10 @@
-"""One connection: its requests are given to its `Client` in their order, and the answers are sent.
+"""Request ordering, backpressure and timeouts for one Redis connection.
 
-Rule: one request after the other. Nothing is read from the socket while more than READ_BYTES wait behind a request in progress, and
-no request begins while the client does not take its answers: what a client sends without reading fills its own socket and no
-memory here. A request that has begun has to come in time, and an answer has to be taken in time. Only bytes that are no request
-end the connection.
+Requests run one at a time. Reading pauses while more than `READ_BYTES` are buffered behind a running request, and no
+request starts while the write buffer is full, so a client that never reads cannot exhaust the node's memory. A failed
+request leaves the connection open; malformed input and timeouts close it.
 
-There is no task for a connection. A request that begins as most do is given to `together`, which looks at those of all connections
-at once; whatever is not as usual comes back.
+A connection has no task. Fast-path candidates go to the `RequestBatcher`, which hands back those that it cannot translate.
 """
 
 from __future__ import annotations
@@ -39,17 +37,20 @@ if TYPE_CHECKING:
 READ_BYTES: Final = 16 * 1024
 
 REQUESTS_PER_TURN: Final = 64
-"""Of one connection, in one turn of the loop: a client may send ten thousand that are answered at once."""
+"""Maximum pipelined requests of one connection per event loop iteration, so that other connections are not starved."""
 
 REQUEST_SECONDS_MAX: Final = 10.0
-"""For the rest of a request that has begun, and for a new client to say who it is."""
+"""Timeout for receiving the rest of a partial request, and for a new client to authenticate."""
 
 ANSWER_SECONDS_MAX: Final = 30.0
-"""For a client to take its answers."""
+"""Timeout for a client to read its responses once the write buffer is full."""
 
 
 class Stream(asyncio.Protocol, Guest):
-    """`begin` is called when it is connected, and gives who answers. `gone` is done when the connection has ended."""
+    """The asyncio protocol of one Redis connection.
+
+    `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.
+    """
 
     def __init__(self, begin: Callable[[Stream], Client], together: Together) -> None:
         self._begin = begin
@@ -57,43 +58,43 @@ class Stream(asyncio.Protocol, Guest):
         self._client = cast("Client", None)
         self._requests = RequestReader()
         self._is_busy = False
-        """A request is in progress."""
+        """Whether a request is in progress."""
         self._is_piled = False
-        """There is more to do than to answer the request in progress: others wait, no more will come, or answers are not taken."""
+        """Whether buffered requests, an EOF or a full write buffer need handling after the current response."""
         self._is_asking = False
-        """It is being asked, and may be answered at once."""
+        """Whether the dispatcher is on the call stack, so that a response may arrive synchronously."""
         self._is_full = False
-        """The client takes its answers slower than they are made."""
+        """Whether the write buffer is full because the client reads too slowly."""
         self._is_paused = False
         self._is_over = False
-        """The client sends no more."""
+        """Whether the client has closed its side of the connection."""
         self._caller: Caller | None = None
-        """Whose ordinary requests are taken together with those of others. None: a request is in progress, or nothing is ordinary
-        at the moment."""
+        """The caller while the connection is idle and eligible for the fast path, otherwise None."""
         self.asked: tuple[Caller, bytes] | None = None
-        """Such a request, until it is looked at."""
+        """The caller and raw bytes of a request queued for the fast path, until the batch is parsed."""
         self._late: asyncio.TimerHandle | None = None
         self._stuck: asyncio.TimerHandle | None = None
         self.gone: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.transport = cast("asyncio.Transport", None)
 
-    # -- requests and answers ----------------------------------------------------------------------------------------------
+    # -- requests and responses --------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
+        """Queue received bytes for the fast path if they qualify, or else parse them normally."""
         caller = self._caller
         if caller is not None and len(data) <= BYTES_MAX and data.startswith(BEGINNINGS):
             self._caller, self.asked = None, (caller, data)
-            self._together.ask(self)
+            self._together.queue_fast_path(self)
         else:
             self._receive(data)
 
-    def begin(self, call: Call) -> None:
-        """What was `asked` is on its way to the log."""
+    def on_submitted(self, call: Call) -> None:
+        """Mark the connection busy, because its fast-path request is being submitted."""
         self.asked, self._is_busy = None, True
         self._client.run = call
 
     def told(self, call: Call, answer: bytes) -> None:
-        """It was done."""
+        """Send the encoded response to a successful fast-path request."""
         self._is_busy = False
         if not self.gone.done():
             self.transport.write(answer)
@@ -103,17 +104,17 @@ class Stream(asyncio.Protocol, Guest):
             self._caller = call.caller
 
     def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
-        """It was not done: see `Client.refused`."""
+        """Hand a failed fast-path request to the dispatcher for a retry or an error reply."""
         self._client.refused(call, outcome)
 
     def look(self) -> None:
-        """What was `asked` is not as usual, or more has come than that."""
+        """Handle the queued request, if any, on the general path instead of the fast path."""
         if self.asked is not None:
             data, self.asked = self.asked[1], None
             self._receive(data)
 
     def _look_closely(self) -> None:
-        """Nothing is ordinary any more, until `_rest`."""
+        """Disable the fast path until the connection is idle again, taking back any queued request."""
         self._caller = None
         self.look()
 
@@ -134,7 +135,7 @@ class Stream(asyncio.Protocol, Guest):
         self._go_on()
 
     def answered(self, answer: Answer) -> None:
-        """What the client is told about the request in progress."""
+        """Send the response to the current request and schedule the next request."""
         self._is_busy = False
         if not self.gone.done():
             self.transport.write(encode(answer, self._client.introduction.version))
@@ -146,16 +147,16 @@ class Stream(asyncio.Protocol, Guest):
             self._rest()
 
     def _rest(self) -> None:
-        """Nothing is in progress, and nothing waits."""
+        """Enable the fast path on an idle connection, if its client is eligible."""
         self._caller = None if self._is_full else self._client.ordinary
 
     def send(self, answer: Answer) -> None:
-        """Between the answers. The event loop gathers what is written in one turn."""
+        """Write a message without completing the current request, such as a subscription message."""
         if not self.gone.done():
             self.transport.write(encode(answer, self._client.introduction.version))
 
     def _go_on(self) -> None:
-        """Answer what has come, up to a request that takes time, or to an answer that is not taken."""
+        """Process buffered requests until one has to wait or the write buffer is full."""
         for _ in range(REQUESTS_PER_TURN):
             if not self._takes_next():
                 has_more = False
@@ -177,13 +178,13 @@ class Stream(asyncio.Protocol, Guest):
                 self._rest()
 
     def _takes_next(self) -> bool:
-        """Begin the next request, if it has come and may begin."""
+        """Start the next buffered request if possible, and return whether one was consumed."""
         if self._is_busy or self._is_full or self._client.has_quit or self.gone.done():
             return False
         try:
             request = self._requests.next()
         except TooLarge:
-            detail = "the request is larger than a request about locks can be; it was not run"
+            detail = "the request is larger than the size limit of this port and was not run"
             self.send(Failure(f"ERR {detail}"))
             return True
         except SpeaksHttp:
@@ -211,7 +212,7 @@ class Stream(asyncio.Protocol, Guest):
                 self.transport.resume_reading()
 
     def _expect(self, *, is_waiting: bool) -> None:
-        """The rest of a request, and who the client is, have to come in time."""
+        """Arm the read timeout while a request is incomplete or the client is unauthenticated; otherwise cancel it."""
         is_known = self._client.introduction.identity is not None
         if is_waiting or (is_known and self._requests.is_between_requests):
             if self._late is not None:
@@ -224,12 +225,13 @@ class Stream(asyncio.Protocol, Guest):
     # -- the connection ----------------------------------------------------------------------------------------------------
 
     def abort(self) -> None:
-        """End it, whatever is in progress."""
+        """Close the connection immediately and cancel the request in progress."""
         self.asked = None
         self._client.end()
         self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Create the connection's dispatcher and start the authentication timeout."""
         self.was_made = True
         self.transport = cast("Any", transport)
         self._client = self._begin(self)
@@ -237,7 +239,7 @@ class Stream(asyncio.Protocol, Guest):
         self._rest()
 
     def eof_received(self) -> bool:
-        """Requests that came before are still answered, unless TLS has ended both ways."""
+        """Finish the requests already received after a half-close; a TLS connection closes at once."""
         self._is_over = True
         self._look_closely()
         self._client.wait_no_more()
@@ -245,11 +247,13 @@ class Stream(asyncio.Protocol, Guest):
         return self.transport.get_extra_info("sslcontext") is None
 
     def pause_writing(self) -> None:
+        """Stop starting requests and arm the write timeout, because the write buffer is full."""
         self._is_full = self._is_piled = True
         self._look_closely()
         self._stuck = asyncio.get_running_loop().call_later(ANSWER_SECONDS_MAX, self.abort)
 
     def resume_writing(self) -> None:
+        """Cancel the write timeout and continue with the buffered requests."""
         self._is_full = False
         if self._stuck is not None:
             self._stuck.cancel()
@@ -257,6 +261,7 @@ class Stream(asyncio.Protocol, Guest):
         self._go_on()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the timeouts and free the connection's slot."""
         for timer in (self._late, self._stuck):
             if timer is not None:
                 timer.cancel()

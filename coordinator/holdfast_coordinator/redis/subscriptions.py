@@ -1,7 +1,7 @@
-"""`SUBSCRIBE` to the channel of a lock: a message comes whenever the lock is free.
+"""SUBSCRIBE support for Redisson's lock channels: a subscriber gets a message when the lock is free.
 
-Rule: see `signals`, which tell one client at a time. No message is ever published, so only the channels of locks can be subscribed
-to.
+Messages come from the `ReleaseNotifier`, which wakes one client at a time, and never from PUBLISH. Other channels are
+rejected.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.signals import Signals
 
 CHANNELS_MAX: Final = 64
-"""Of one connection."""
+"""Maximum subscribed channels per connection."""
 
 UNLOCKED: Final = b"0"
-"""What Redisson sends when it releases a lock."""
+"""The message that Redisson publishes when it releases a lock."""
 
 
 class Subscriptions:
-    """Of one connection, until it is `gone`. `send` puts a message between its answers."""
+    """The channel subscriptions of one Redis connection; `send` writes a push message to its client."""
 
     def __init__(
         self, signals: Signals, gone: asyncio.Future[None], send: Callable[[Push], object]
@@ -38,23 +38,26 @@ class Subscriptions:
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
 
         self.is_due = False
-        """Channels were added: `begin` when the answers are sent."""
+        """Whether channels were added whose notifications must start after the confirmations are sent."""
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
     def add(self, channels: list[bytes], key_of: Callable[[bytes], str]) -> list[Push]:
-        """The answers, one for each channel. `key_of` a lock raises `CommandError` if the caller may not know of it."""
+        """Subscribe to `channels` and return one confirmation for each.
+
+        `key_of` maps a lock name to its key, and raises `CommandError` if the caller may not read it.
+        """
         keys = {}
         for channel in channels:
             lock = lock_of_channel(channel)
             if lock is None:
                 raise CommandError(
-                    "ERR this port serves locks, not messages; SUBSCRIBE is known for the channels of Redisson's locks"
+                    "ERR this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"
                 )
             keys[channel] = key_of(lock)
         if len(self._keys | keys) > CHANNELS_MAX:
-            raise CommandError(f"ERR a connection subscribes to at most {CHANNELS_MAX} channels")
+            raise CommandError(f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels")
         answers = []
         for channel, key in keys.items():
             self._keys[channel] = key
@@ -63,7 +66,7 @@ class Subscriptions:
         return answers
 
     def remove(self, channels: list[bytes]) -> list[Push]:
-        """Likewise; of no channels: of all."""
+        """Unsubscribe from `channels`, or from all if the list is empty, and return the confirmations."""
         answers = []
         for channel in channels or list(self._keys):
             self._keys.pop(channel, None)
@@ -73,8 +76,8 @@ class Subscriptions:
             answers.append(Push([b"unsubscribe", channel, len(self._keys)]))
         return answers or [Push([b"unsubscribe", None, 0])]
 
-    def begin(self) -> None:
-        """The answers were sent: messages may follow them."""
+    def start_notifications(self) -> None:
+        """Start notifications for new channels; call this after their confirmations were sent."""
         self.is_due = False
         for channel, key in self._keys.items():
             if channel not in self._tasks:

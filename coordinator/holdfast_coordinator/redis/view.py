@@ -1,17 +1,17 @@
-"""Keys as clients of Redis see them: a text and a time, over the lock table.
+"""A transactional view of the lock table as Redis keys, each with a value and a TTL.
 
-A request is run over a `View`: what it reads comes from the table as applied at this node, what it writes is kept in the view. Then
-all that it wrote becomes ONE operation of the table, which names the hold that was read:
+A request reads from the local table and buffers its writes. All writes then become one operation, conditional on the hold
+that was read:
 
-    free, now taken                  Acquire (of all these keys, or none)
-    held, now gone                   CloseSession: each lock has a session of its own
-    held, another time               SetLease of that token
-    held, another text               ReplaceHold of that token
+    free key set         Acquire (all keys or none)
+    held key deleted     CloseSession (each lock has its own session)
+    TTL changed          SetLease
+    value changed        ReplaceHold
 
-Rule: pure. If the operation is refused, because the table was changed meanwhile, it has had no effect, and the request is run again
-over a new view. So the table knows no Redis, and a request takes effect in one moment or not at all.
+If the table has changed meanwhile, the operation is refused without effect and the request runs again on a new view.
+Requests are therefore atomic, and the table needs no knowledge of Redis.
 
-The text of a lock is the `context` of its hold, where every other client shows it. What is no plain text stands there in base64.
+A key's value is stored as the `context` of its hold, in base64 unless it is plain text.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
 
 SESSION_PREFIX: Final = "redis:"
-"""Of the sessions of locks that were taken through this port."""
+"""The session id prefix of locks acquired through the Redis port."""
 
 OF_ANOTHER_KIND: Final = b"(held by a Holdfast client)"
-"""The text of a lock that was not taken through this port. Nobody who gives this text can change such a lock."""
+"""The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
 
 BASE64: Final = "base64:"
-"""Begins the context of a lock whose text is no plain text."""
+"""The prefix that marks a stored lock value as base64-encoded."""
 
 
 class CommandError(Exception):
-    """The request cannot be served. `str()` begins with the code of Redis: `ERR ...`."""
+    """A Redis command failed; the message starts with a Redis error code such as `ERR`."""
 
 
 class Caller(Value, frozen=True):
-    """Who asks, and how the holder of its locks is shown. `may_all`: it has the right to acquire every lock."""
+    """A Redis client's identity and owner name; `may_all` is true if it may acquire every key."""
 
     identity: Identity
     owner: str
@@ -62,7 +62,10 @@ class Caller(Value, frozen=True):
 
 
 class Lock(Value, frozen=True):
-    """What stands on a key. `remaining_ms` None: it has no end. `hold` None: it was not taken through this port."""
+    """The state of a held key as a Redis client sees it.
+
+    `remaining_ms` is None without a TTL. `hold` is None if the lock was not acquired through the Redis port.
+    """
 
     text: bytes
     remaining_ms: int | None
@@ -72,14 +75,17 @@ class Lock(Value, frozen=True):
 
 
 class View:
-    """The keys for one run of a request of `caller`. `new_session` makes an unguessable id."""
+    """The keys as one attempt of a Redis request sees them, with its buffered writes.
+
+    `new_session` generates an unguessable session id.
+    """
 
     def __init__(self, machine: Machine, caller: Caller, new_session: Callable[[], str]) -> None:
         self._state = machine.state
         self._caller = caller
         self._new_session = new_session
         self._visible: dict[bytes, str] = {}
-        """The keys of the names that were asked for, and may be."""
+        """The decoded keys that have passed the read permission check, by raw name."""
         self._before: dict[str, Lock | None] = {}
         self._now: dict[str, Lock | None] = {}
         self._written: dict[str, None] = {}
@@ -87,12 +93,13 @@ class View:
 
     @property
     def has_read(self) -> bool:
-        """The answer depends on the table."""
+        """Whether the request has read the lock table."""
         return bool(self._before)
 
-    # -- what commands do --------------------------------------------------------------------------------------------------
+    # -- reads and writes --------------------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> Lock | None:
+        """Return the state of a key including buffered writes, or None if the key is free."""
         key = self._visible.get(name)
         if key is None:
             caller = self._caller
@@ -101,13 +108,13 @@ class View:
         return self._now[key] if key in self._now else self._look(key)
 
     def remaining_ms(self, name: bytes) -> int | None:
-        """Of a key that is taken. None: it has no end."""
+        """Return the remaining TTL of a key, or None if the key is free or has no TTL."""
         self._has_read_time = True
         lock = self.get(name)
         return None if lock is None else lock.remaining_ms
 
     def set(self, name: bytes, text: bytes, ttl_ms: int | None) -> None:
-        """Take the key, from whoever has it. `ttl_ms` None: without an end."""
+        """Set a key's value and TTL (None for no expiry), replacing its current Redis holder."""
         key = self._may_write(name)
         lock = self._now[key]
         if lock is None:
@@ -115,29 +122,29 @@ class View:
                 fields.new_key("key", key)
             except Problem as problem:
                 raise CommandError(f"ERR {problem.detail}") from None
-        owner_and_context(text, "")  # refuses what cannot be kept
+        owner_and_context(text, "")  # rejects a value that is too long to store
         hold = None if lock is None else lock.hold
         self._write(key, Lock(text, self._within_limits(ttl_ms), hold=hold))
 
     def expire(self, name: bytes, ttl_ms: int | None) -> None:
-        """Set the time of a key that is taken. None: it has no end from now on."""
+        """Set the TTL of a held key; None removes its expiry."""
         key = self._may_write(name)
         lock = self._now[key]
         if lock is not None:
             self._write(key, replace(lock, remaining_ms=self._within_limits(ttl_ms)))
 
     def delete(self, name: bytes) -> bool:
-        """Whether there was something."""
+        """Delete a key and return whether it was held."""
         key = self._may_write(name)
         if self._now[key] is None:
             return False
         self._write(key, None)
         return True
 
-    # -- what becomes of it ------------------------------------------------------------------------------------------------
+    # -- resulting operation ------------------------------------------------------------------------------------------------
 
-    def operation(self) -> Operation | None:
-        """All that was written. None: nothing was. Raises `CommandError` where it is more than one lock."""
+    def build_operation(self) -> Operation | None:
+        """Return the buffered writes as one operation, or None; raise `CommandError` if they span several locks."""
         before, now = self._before, self._now
         keys = tuple([key for key in self._written if before[key] or now[key]])
         if not keys:
@@ -146,8 +153,8 @@ class View:
         hold = None if first is None else first.hold
         if len(keys) > 1 and not self._is_one_lock(keys, hold, lock):
             raise CommandError(
-                "ERR one request changes one lock: keys that were free, all with the same value and time, "
-                "or the keys of one lock; send a request for each"
+                "ERR one request changes one lock: set free keys to the same value and TTL, or change the keys of a "
+"single lock; send a separate request for each lock"
             )
         if hold is None:
             return None if lock is None else self._acquire(keys, lock)
@@ -166,7 +173,7 @@ class View:
         return SetLease(hold.session, hold.token, ttl_ms, deadline_ms)
 
     def _is_one_lock(self, keys: tuple[str, ...], hold: Hold | None, lock: Lock | None) -> bool:
-        """Whether all of them were one lock, or free, and are alike from now on."""
+        """Return whether all keys shared one hold (or were free) and now have the same value and TTL."""
         for key in keys:
             before = self._before[key]
             if (None if before is None else before.hold) is not hold:
@@ -181,7 +188,7 @@ class View:
         return Acquire(keys, session, self._ttl_ms(lock), owner=owner, context=context)
 
     def _ttl_ms(self, lock: Lock) -> int:
-        """A lock without an end has the longest lease there is, and is renewed (`keeper`)."""
+        """Return the lease for a key: its TTL, or the maximum lease, which `lease_renewal` renews, if it has none."""
         return self._state.limits.ttl_ms_max if lock.remaining_ms is None else lock.remaining_ms
 
     def _within_limits(self, ttl_ms: int | None) -> int | None:
@@ -190,9 +197,10 @@ class View:
             return None
         if ttl_ms > limits.ttl_ms_max:
             raise CommandError(
-                f"ERR a lock lasts {limits.ttl_ms_max} ms at the most, not {ttl_ms}; without a time it has no end"
+                f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {limits.ttl_ms_max} ms; omit it for a lock that "
+"never expires"
             )
-        # The longest lease itself says that there is no end.
+        # The maximum lease is reserved to mark locks without a TTL.
         return min(max(ttl_ms, limits.ttl_ms_min), limits.ttl_ms_max - 1)
 
     def _write(self, key: str, lock: Lock | None) -> None:
@@ -202,7 +210,7 @@ class View:
     # -- the table ---------------------------------------------------------------------------------------------------------
 
     def _may_write(self, name: bytes) -> str:
-        """The key of this name, which was looked at."""
+        """Load a key and return its decoded name, or raise `CommandError` if the caller may not modify it."""
         key = self._visible.get(name) or _key(name)
         caller = self._caller
         if not (caller.may_all or caller.identity.may(Right.ACQUIRE, key)):
@@ -239,12 +247,12 @@ class View:
         if stands is not None:
             shared = [remaining_of(state, state.sessions[h.session]) for h in holds_on(state, key)]
             return Lock(OF_ANOTHER_KIND, max(shared))
-        # Nobody holds it, and somebody who waits for several keys is to have it next.
+        # A free key with a queue is reserved for a waiter that needs several keys.
         return Lock(OF_ANOTHER_KIND, 0) if key in state.queues else None
 
 
 def visible_key(identity: Identity, name: bytes) -> str:
-    """The key of this name, if `identity` may know what stands on it. Raises `CommandError`."""
+    """Decode a key name, or raise `CommandError` if `identity` may not read that key."""
     key = _key(name)
     if not (identity.may(Right.READ, key) or identity.may(Right.ACQUIRE, key)):
         raise _no_permission()
@@ -267,8 +275,10 @@ def _are_alike(one: Lock | None, other: Lock | None) -> bool:
 
 
 def owner_and_context(text: bytes, owner: str) -> tuple[str, str | None]:
-    """Where the table keeps the text of a lock of `owner`: as its context, or in place of the owner if it is too long for that.
-    Raises `CommandError`."""
+    """Encode a Redis value as the owner and context fields of a hold, or raise `CommandError` if it is too long.
+
+    The value goes into the context if it fits there, and otherwise replaces the owner.
+    """
     try:
         plain = text.decode()
     except UnicodeDecodeError:
@@ -279,23 +289,24 @@ def owner_and_context(text: bytes, owner: str) -> tuple[str, str | None]:
         return plain, None
     if len(plain.encode()) > wire.CONTEXT_BYTES_MAX:
         raise CommandError(
-            f"ERR the value of a lock says who holds it, in up to {wire.OWNER_BYTES_MAX} bytes (90 of binary data)"
+            f"ERR the value of a lock is limited to {wire.OWNER_BYTES_MAX} bytes (90 of binary data); use a shorter "
+"one"
         )
     return owner, plain
 
 
 def text_of(hold: Hold) -> bytes:
-    """What `owner_and_context` was given."""
+    """Decode the Redis value stored in a hold."""
     context = hold.context
     if context is None:
         return (hold.owner or "").encode()
     if context.startswith(BASE64):
         try:
             return base64.b64decode(context[len(BASE64) :], validate=True)
-        except binascii.Error:  # not written here
+        except binascii.Error:  # not encoded by this module
             pass
     return context.encode()
 
 
 def _no_permission() -> CommandError:
-    return CommandError("NOPERM this identity may not do that; its rights are in cluster.yml")
+    return CommandError("NOPERM this identity lacks the right for this key; check access in cluster.yml")

@@ -1,6 +1,6 @@
-"""The functions that a script finds, for one run.
+"""The Lua standard library functions available to scripts.
 
-Rule: pure. Each is short work whatever it is given: what grows with a text or a table is paid from the budget first.
+Work that grows with the size of a string or table is charged to the script's step budget.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ LIBRARY: Final = frozenset(
         *("math", "string", "table"),
     }
 )
-"""The names that `library` has. Most scripts of lock clients use none of them, and it need not be made then."""
+"""The global names of the Lua library, which is only built for scripts that use one of them."""
 
 
 def library(budget: Budget) -> dict[str, Value]:
-    """By their names; those of `string`, `table` and `math` in tables."""
+    """Build the Lua standard library for one script run, keyed by global name."""
 
     def both(arguments: list[Value]) -> list[Value]:
-        """`pairs`, over what is there now."""
+        """Implement Lua's `pairs`, iterating over a snapshot of the table."""
         table = _table(arguments, "pairs")
         found = pairs(table)
         budget.spend(len(found))
@@ -47,7 +47,7 @@ def library(budget: Budget) -> dict[str, Value]:
         return [lambda _: list(next(following, (None,)))]
 
     def counted(arguments: list[Value]) -> list[Value]:
-        """`ipairs`."""
+        """Implement Lua's `ipairs`, iterating until the first nil."""
         table = _table(arguments, "ipairs")
 
         def step(state: list[Value]) -> list[Value]:
@@ -63,13 +63,13 @@ def library(budget: Budget) -> dict[str, Value]:
         return values
 
     def protected(arguments: list[Value]) -> list[Value]:
-        """`pcall`."""
+        """Implement Lua's `pcall`, returning errors as values."""
         depth = budget.depth
         try:
             return [True, *called(_at(arguments, 0), arguments[1:], budget)]
         except LuaError as error:
             budget.depth = depth
-            budget.spend()  # which ends a script that has spent everything, whatever it catches
+            budget.spend()  # raises again if the budget is exhausted, so pcall cannot evade it
             return [False, str(error).encode() if error.value is None else error.value]
 
     functions: dict[str, Value] = {
@@ -92,9 +92,9 @@ def library(budget: Budget) -> dict[str, Value]:
         ),
         "string": _named(
             len=_one(lambda values: float(len(_text(values, 0, "len")))),
-            lower=_one(lambda values: budget.text(_text(values, 0, "lower").lower())),
-            upper=_one(lambda values: budget.text(_text(values, 0, "upper").upper())),
-            sub=_one(lambda values: budget.text(_part(values))),
+            lower=_one(lambda values: budget.charge_string(_text(values, 0, "lower").lower())),
+            upper=_one(lambda values: budget.charge_string(_text(values, 0, "upper").upper())),
+            sub=_one(lambda values: budget.charge_string(_part(values))),
         ),
         "table": _named(
             unpack=unpack,
@@ -114,7 +114,7 @@ def _named(**members: Value) -> Table:
 
 
 def _one(function: Callable[[list[Value]], Value]) -> Function:
-    """A function with one answer."""
+    """Adapt a function with one result to Lua's convention of a result list."""
     return lambda arguments: [function(arguments)]
 
 
@@ -187,7 +187,7 @@ def _rounded(how: Callable[[float], int], number: float) -> float:
 
 
 def _part(values: list[Value]) -> bytes:
-    """`string.sub`: from the first to the last place, both included; negative ones count from the end."""
+    """Implement Lua's `string.sub`: positions are inclusive, and negative ones count from the end."""
     text = _text(values, 0, "sub")
     last = -1.0 if _at(values, 2) is None else _number(values, 2, "sub")
     places = [_number(values, 1, "sub"), last]
@@ -219,5 +219,5 @@ def _concatenated(values: list[Value], budget: Budget) -> bytes:
     between = b"" if _at(values, 1) is None else _text(values, 1, "concat")
     made = b""
     for index in range(len(parts)):
-        made = budget.text(made + (between if index else b"") + _text(parts, index, "concat"))
+        made = budget.charge_string(made + (between if index else b"") + _text(parts, index, "concat"))
     return made

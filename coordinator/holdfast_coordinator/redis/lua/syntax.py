@@ -1,7 +1,7 @@
-"""A script becomes nested Python functions: one for each expression, which gives a value, and one for each statement.
+"""A Lua parser that compiles each expression and statement into a Python closure.
 
-Rule: pure; nothing is run here. A script that is not understood raises `LuaError` with the line. A name is looked up in the scopes
-from the inside to the outside, and then among what the library and the caller give; a script cannot make global variables.
+A syntax error raises `LuaError` with its line. Names resolve from the innermost scope outwards, ending at the globals that
+the caller supplies. Scripts cannot assign globals.
 """
 
 from __future__ import annotations
@@ -56,11 +56,12 @@ _BINARY: Final = {
     "or": (1, 1), "and": (2, 2), "<": (3, 3), ">": (3, 3), "<=": (3, 3), ">=": (3, 3), "~=": (3, 3), "==": (3, 3),
     "..": (5, 4), "+": (6, 6), "-": (6, 6), "*": (7, 7), "/": (7, 7), "%": (7, 7), "^": (10, 9),
 }  # fmt: skip
-"""How strongly each operator binds, to its left and to its right."""
+"""The left and right precedence of each binary operator."""
 _UNARY: Final = 8
 
 
 class Token(NamedTuple):
+    """A lexical token of a Lua script."""
     kind: str
     text: str
     line: int
@@ -68,7 +69,7 @@ class Token(NamedTuple):
 
 
 class Scope:
-    """The local variables of a block, and what is around it."""
+    """The local variables of a Lua block, linked to the enclosing scope."""
 
     __slots__ = ("budget", "names", "outer")
 
@@ -78,6 +79,7 @@ class Scope:
         self.budget = budget
 
     def find(self, name: str) -> Scope | None:
+        """Return the innermost scope that defines `name`, or None."""
         scope: Scope | None = self
         while scope is not None and name not in scope.names:
             scope = scope.outer
@@ -85,7 +87,7 @@ class Scope:
 
 
 class Left(Exception):
-    """A `return`, with its values, or a `break` (None)."""
+    """The control-flow exception for a Lua `return` (with `values`) or `break` (`values` is None)."""
 
     def __init__(self, values: list[Value] | None) -> None:
         super().__init__()
@@ -93,7 +95,7 @@ class Left(Exception):
 
 
 class Expression(NamedTuple):
-    """`one`: its value, and of a call the first; `all`: every value that a call gives, and of everything else the one."""
+    """A compiled Lua expression: `one` evaluates to its first value, `all` to all values of a multi-value call."""
 
     one: Callable[[Scope], Value]
     all: Callable[[Scope], list[Value]]
@@ -104,20 +106,20 @@ Block = list[Statement]
 
 
 class Script(NamedTuple):
-    """`names`: all that it looks up, its own variables among them."""
+    """A compiled Lua script, with the names of all variables that it references."""
 
     block: Block
     names: frozenset[str]
 
 
 def parse(script: bytes) -> Script:
-    """Raises `LuaError`."""
+    """Compile Lua source code, or raise `LuaError`."""
     parser = _Parser(script)
     return Script(parser.script(), frozenset(parser.names))
 
 
 def words(script: bytes) -> tuple[tuple[str, Value], ...]:
-    """What it says, whatever its spaces, its comments, its quotes, and the case of its texts. Raises `LuaError`."""
+    """Return a script's tokens for comparison, ignoring whitespace, comments, quote style and the case of strings."""
     return tuple(
         [
             (token.text, token.value.lower() if isinstance(token.value, bytes) else token.value)
@@ -127,7 +129,7 @@ def words(script: bytes) -> tuple[tuple[str, Value], ...]:
 
 
 def run(script: Script, given: dict[str, Value], budget: Budget) -> Value:
-    """The first value that the script returns. Raises `LuaError`."""
+    """Run a compiled script with the given globals and return its first result, or raise `LuaError`."""
     outermost = Scope(None, budget)
     outermost.names = given
     try:
@@ -150,7 +152,7 @@ def _tokens(script: bytes) -> Iterator[Token]:
     while position < len(script):
         found = _TOKEN.match(script, position)
         if found is None or found.lastgroup is None:
-            raise LuaError(f"line {line}: {chr(script[position])!a} is not understood")
+            raise LuaError(f"line {line}: unexpected character {chr(script[position])!a}")
         kind, text = found.lastgroup, found.group()
         if kind == "number":
             yield Token(kind, text.decode(), line, number_of(text))
@@ -370,7 +372,7 @@ class _Parser:
         values = self._expressions()
         assigns = [each for each in targets if each is not None]
         if len(assigns) < len(targets):
-            raise LuaError(f"line {line}: nothing can be assigned to a call")
+            raise LuaError(f"line {line}: cannot assign to a function call")
 
         def assign(scope: Scope) -> None:
             found = _all(values, scope)
@@ -468,7 +470,7 @@ class _Parser:
         return _single(make)
 
     def _suffixed(self) -> tuple[Expression, Callable[[Scope, Value], None] | None]:
-        """A name or brackets, and what is looked up and called after it; and how to assign to it, if that is possible."""
+        """Parse an expression with index and call suffixes; return it with its setter, or None if it is not assignable."""
         assign: Callable[[Scope, Value], None] | None = None
         if self._skip("("):
             inside = self._expression()
@@ -505,7 +507,7 @@ class _Parser:
         return found
 
 
-# -- what the functions do -------------------------------------------------------------------------------------------------
+# -- closures for run time -------------------------------------------------------------------------------------------------
 
 
 def _single(one: Callable[[Scope], Value]) -> Expression:
@@ -525,11 +527,11 @@ def _several(give_all: Callable[[Scope], list[Value]]) -> Expression:
 
 
 def _ignore(_values: list[Value]) -> None:
-    """Of a call that is a statement."""
+    """Discard the results of a function call that is used as a statement."""
 
 
 def _all(expressions: list[Expression], scope: Scope) -> list[Value]:
-    """One value of each, and all of the last one."""
+    """Evaluate a Lua expression list, in which only the last expression expands to multiple values."""
     if not expressions:
         return []
     values = [each.one(scope) for each in expressions[:-1]]
@@ -542,7 +544,7 @@ def _break(_scope: Scope) -> None:
 
 
 def _goes_on(block: Block, scope: Scope) -> bool:
-    """One round of a loop; False after a `break`."""
+    """Run one iteration of a loop body, and return False after a `break`."""
     scope.budget.spend()
     try:
         _run(block, scope)
@@ -632,7 +634,7 @@ def _combined(operator: str, a: Value, b: Value, budget: Budget) -> Value:
             if before is None or after is None:
                 wrong = a if before is None else b
                 raise LuaError(f"attempt to concatenate a {type_name(wrong)} value")
-            return budget.text(before + after)
+            return budget.charge_string(before + after)
     return arithmetic(operator, a, b)
 
 
@@ -644,7 +646,7 @@ def _variable(name: str) -> tuple[Expression, Callable[[Scope, Value], None]]:
                 return around.names[name]
             around = around.outer
         raise LuaError(
-            f"{name!r} is not known here: the Redis port runs the scripts of lock clients, not all of Lua"
+            f"{name!r} is not defined: the Redis port supports only the subset of Lua that lock clients use"
         )
 
     def assign(scope: Scope, value: Value) -> None:
@@ -696,13 +698,13 @@ def _call(function: Expression, arguments: list[Expression]) -> Expression:
 
 
 def called(function: Value, arguments: list[Value], budget: Budget) -> list[Value]:
-    """What a function of the script, or one that it was given, answers."""
+    """Call a Lua function and return its results, enforcing the step budget and the call depth limit."""
     if function is None or isinstance(function, bool | float | bytes | Table):
         raise LuaError(f"attempt to call a {type_name(function)} value")
     budget.spend(1 + len(arguments) // 8)
     budget.depth += 1
     if budget.depth > DEPTH_MAX:
-        raise LuaError("the script calls too deeply")
+        raise LuaError(f"the script calls too deeply: the call depth limit is {DEPTH_MAX}")
     try:
         return function(arguments)
     finally:
@@ -710,7 +712,7 @@ def called(function: Value, arguments: list[Value], budget: Budget) -> list[Valu
 
 
 def pairs(table: Table) -> list[tuple[Value, Value]]:
+    """Return the key-value pairs of a Lua table."""
     return [(key_value(key), value) for key, value in table.items.items()]
 
 
-__all__ = ["Function", "Script", "called", "pairs", "parse", "run", "words"]

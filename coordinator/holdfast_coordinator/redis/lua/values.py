@@ -1,6 +1,6 @@
-"""What a script calculates with. None is nil, numbers are floats, text is bytes.
+"""Lua values and their conversions: nil is None, numbers are floats, and strings are bytes.
 
-Rule: pure. Whatever Lua would refuse raises `LuaError`, and nothing else is ever raised.
+Invalid operations raise `LuaError` and no other exception.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from dataclasses import dataclass
 from typing import Final, Union
 
 STEPS_MAX: Final = 20_000
-"""Of one run: some milliseconds."""
+"""Maximum interpreter steps per script run, which take a few milliseconds."""
 
 TEXT_PER_STEP: Final = 256
-"""Bytes of text that cost one step more."""
+"""Bytes of a new string that count as one interpreter step."""
 
 TEXT_BYTES_MAX: Final = 64 * 1024
 
 DEPTH_MAX: Final = 50
-"""Of calls within calls, and of brackets within brackets."""
+"""Maximum nesting depth of Lua calls, blocks and expressions."""
 
 
 class LuaError(Exception):
-    """The script cannot be run, or went wrong. `value`: what it raised, if it did so itself."""
+    """A Lua syntax or runtime error; `value` is the error value if the script raised one itself."""
 
     def __init__(self, message: str, value: Value = None) -> None:
         super().__init__(message)
@@ -32,26 +32,27 @@ class LuaError(Exception):
 
 @dataclass(slots=True)
 class Budget:
-    """What is left of the steps of one run."""
+    """The remaining interpreter steps and the current call depth of one script run."""
 
     steps: int = STEPS_MAX
     depth: int = 0
 
     def spend(self, steps: int = 1) -> None:
+        """Deduct interpreter steps, and raise `LuaError` if the budget is exhausted."""
         self.steps -= steps
         if self.steps < 0:
             raise LuaError(f"the script takes more than {STEPS_MAX} steps")
 
     def text(self, text: bytes) -> bytes:
-        """Text that was made."""
+        """Charge the budget for a newly built string and return that string."""
         if len(text) > TEXT_BYTES_MAX:
-            raise LuaError(f"the script makes text of more than {TEXT_BYTES_MAX} bytes")
+            raise LuaError(f"the script builds a string of more than {TEXT_BYTES_MAX} bytes")
         self.spend(len(text) // TEXT_PER_STEP)
         return text
 
 
 class Table:
-    """A table without a metatable. `items` never holds None."""
+    """A Lua table without a metatable; nil values are never stored."""
 
     __slots__ = ("items",)
 
@@ -63,9 +64,11 @@ class Table:
         }
 
     def get(self, key: Value) -> Value:
+        """Return the value at `key`, or None for nil."""
         return None if key is None else self.items.get((key,) if isinstance(key, bool) else key)
 
     def set(self, key: Value, value: Value) -> None:
+        """Store `value` at `key`; a nil value removes the entry."""
         if key is None or key != key:
             raise LuaError("table index is nil or NaN")
         if value is None:
@@ -74,7 +77,7 @@ class Table:
             self.items[_key(key)] = value
 
     def length(self) -> int:
-        """Up to the first nil."""
+        """Return the length of the table's array part, as Lua's `#` operator does."""
         low = len(self.items)
         if low and float(low) in self.items and float(low + 1) not in self.items:
             return low
@@ -84,24 +87,27 @@ class Table:
         return count
 
     def array(self) -> list[Value]:
+        """Return the values at the indexes 1 to `length()`."""
         return [self.items[float(number)] for number in range(1, self.length() + 1)]
 
 
 Function = Callable[[list["Value"]], list["Value"]]
-Value = Union[None, bool, float, bytes, Table, Function]  # noqa: UP007 - it is a part of itself
+Value = Union[None, bool, float, bytes, Table, Function]  # noqa: UP007 - a recursive alias
 Key = Union[tuple[bool], float, bytes, Table, Function]  # noqa: UP007
 
 
 def _key(key: bool | float | bytes | Table | Function) -> Key:
-    """Python takes True for 1."""
+    """Convert a Lua key to a dict key, wrapping booleans because Python treats True as equal to 1."""
     return (key,) if isinstance(key, bool) else key
 
 
 def key_value(key: Key) -> Value:
+    """Convert a dict key back to its Lua value."""
     return key[0] if isinstance(key, tuple) else key
 
 
 def type_name(value: Value) -> str:
+    """Return the Lua type name of a value."""
     if value is None:
         return "nil"
     names = {bool: "boolean", float: "number", bytes: "string", Table: "table"}
@@ -109,11 +115,12 @@ def type_name(value: Value) -> str:
 
 
 def is_true(value: Value) -> bool:
+    """Return whether a value is truthy in Lua, where only nil and false are not."""
     return value is not None and value is not False
 
 
 def number_text(number: float) -> bytes:
-    """As `tostring` shows it."""
+    """Format a number as Lua's `tostring` does."""
     if math.isnan(number):
         return b"nan"
     if math.isinf(number):
@@ -122,14 +129,14 @@ def number_text(number: float) -> bytes:
 
 
 def text_of(value: Value) -> bytes | None:
-    """Of text and of numbers, which Lua takes for text where text is needed."""
+    """Coerce a Lua string or number to a string; return None for other types."""
     if isinstance(value, bytes):
         return value
     return number_text(value) if isinstance(value, float) else None
 
 
 def number_of(value: Value) -> float | None:
-    """Of numbers, and of text that is one."""
+    """Coerce a Lua number or numeric string to a number; return None for other values."""
     if isinstance(value, float):
         return value
     if not isinstance(value, bytes) or len(value) > 64 or b"_" in value:
@@ -145,6 +152,7 @@ def number_of(value: Value) -> float | None:
 
 
 def arithmetic(operator: str, left: Value, right: Value) -> float:
+    """Apply a Lua arithmetic operator, coercing numeric strings."""
     a, b = number_of(left), number_of(right)
     if a is None or b is None:
         wrong = left if a is None else right
@@ -170,6 +178,7 @@ def arithmetic(operator: str, left: Value, right: Value) -> float:
 
 
 def is_less(left: Value, right: Value, *, or_equal: bool) -> bool:
+    """Compare two numbers or two strings with Lua's `<` or `<=`."""
     if isinstance(left, float) and isinstance(right, float):
         return left <= right if or_equal else left < right
     if isinstance(left, bytes) and isinstance(right, bytes):
@@ -178,6 +187,7 @@ def is_less(left: Value, right: Value, *, or_equal: bool) -> bool:
 
 
 def is_equal(left: Value, right: Value) -> bool:
+    """Compare two values with Lua's `==`, under which a boolean never equals a number."""
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     return left == right
