@@ -26,7 +26,7 @@ class FencedGrant(Protocol):
         """The fencing token of the grant, or None if it has none."""
 
 
-def checked_hold(
+def resolve_keys_and_fence(
     key: str | Sequence[str] | FencedGrant, fence: int | None
 ) -> tuple[tuple[str, ...], int]:
     """Return the keys and the fence of a write, given either a grant or both values."""
@@ -46,7 +46,7 @@ def id_text(value: str | UUID) -> str:
     return str(value) if isinstance(value, UUID) else value
 
 
-def checked_id(field: str, value: str | UUID) -> str:
+def validate_id(field: str, value: str | UUID) -> str:
     """Return the text of a payment, refund or customer id that the ledger can store."""
     text = id_text(value)
     if not isinstance(text, str):
@@ -62,12 +62,12 @@ def checked_id(field: str, value: str | UUID) -> str:
     return text
 
 
-def checked_refund_id(value: str | UUID | None) -> str | None:
+def validate_refund_id(value: str | UUID | None) -> str | None:
     """Return the text of an optional refund id."""
-    return None if value is None else checked_id("refund_id", value)
+    return None if value is None else validate_id("refund_id", value)
 
 
-def checked_amount(amount: int) -> int:
+def validate_amount(amount: int) -> int:
     """Return `amount` if it is a positive number of minor units within the limit."""
     if isinstance(amount, bool) or not isinstance(amount, int):
         raise TypeError(f"amount: an integer of the minor unit is needed, not {amount!r}")
@@ -76,7 +76,7 @@ def checked_amount(amount: int) -> int:
     return amount
 
 
-def checked_currency(currency: str) -> str:
+def validate_currency(currency: str) -> str:
     """Return `currency` if it has the form of a currency code."""
     if not isinstance(currency, str):
         raise TypeError(f"currency: a string is needed, not {currency!r}")

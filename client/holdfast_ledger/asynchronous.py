@@ -44,14 +44,14 @@ class AsyncLedger:
         lock_wait_ms: int = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,
     ) -> None:
-        self._is_ours = not isinstance(ledger, Ledger)
+        self._owns_ledger = not isinstance(ledger, Ledger)
         self._open: Callable[[], Ledger]
         if isinstance(ledger, Ledger):
             self._open = lambda: ledger
         else:
             self._open = partial(Ledger, ledger, lock_wait_ms=lock_wait_ms, on_refused=on_refused)
         self._opened: Ledger | None = None
-        self._opening = threading.Lock()
+        self._open_mutex = threading.Lock()
 
     async def __aenter__(self) -> Self:
         await asyncio.to_thread(self._ledger)
@@ -155,13 +155,13 @@ class AsyncLedger:
     # -- in a thread
 
     def _ledger(self) -> Ledger:
-        with self._opening:
+        with self._open_mutex:
             if self._opened is None:
                 self._opened = self._open()
             return self._opened
 
     def _close(self) -> None:
-        with self._opening:
+        with self._open_mutex:
             opened, self._opened = self._opened, None
-        if opened is not None and self._is_ours:
+        if opened is not None and self._owns_ledger:
             opened.close()

@@ -12,7 +12,7 @@ from holdfast_ledger.schema import CAPTURE, REFUND, Books, entries, payments
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
-NAMED_MAX: Final = 5
+REPORTED_PAYMENTS_MAX: Final = 5
 """Maximum payments listed in an audit error, so that it fits a log line."""
 
 
@@ -29,7 +29,9 @@ def check_books(connection: Connection) -> Books:
     totals = {currency: int(total) for currency, total in connection.execute(turnover)}
     captures, refunds = counts.get(CAPTURE, 0), counts.get(REFUND, 0)
     if number != 2 * (captures + refunds):
-        raise Unbalanced(f"the ledger has {number} entries for {captures + refunds} payments; expected two each")
+        raise Unbalanced(
+            f"the ledger has {number} entries for {captures + refunds} payments; expected two each"
+        )
     return Books(captures, refunds, number, totals)
 
 
@@ -49,7 +51,7 @@ def _check_entries(connection: Connection) -> None:
         .group_by(*identity, payments.c.amount, payments.c.currency)
         .having(func.coalesce(~sound, True))
         .order_by(*identity)
-        .limit(NAMED_MAX)
+        .limit(REPORTED_PAYMENTS_MAX)
     )
     wrong = [" ".join(filter(None, row)) for row in connection.execute(unsound)]
     if wrong:
@@ -63,7 +65,7 @@ def _check_refund_totals(connection: Connection) -> None:
         .group_by(payments.c.payment)
         .having(func.sum(signed) < 0)
         .order_by(payments.c.payment)
-        .limit(NAMED_MAX)
+        .limit(REPORTED_PAYMENTS_MAX)
     )
     wrong = connection.scalars(overdrawn).all()
     if wrong:

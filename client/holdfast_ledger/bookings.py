@@ -32,8 +32,8 @@ def book(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
         lock_refunds(connection, row.payment)
         if find(connection, row.payment, REFUND, row.refund_id) is None:
             _check_refund(connection, row)
-    if _insert(connection, row):
-        _post(connection, row)
+    if _insert_booking(connection, row):
+        _post_entries(connection, row)
         return row
     earlier = find(connection, row.payment, row.action, row.refund_id)
     assert earlier is not None, "a payment conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
@@ -71,24 +71,24 @@ def find_all(
 
 def refundable(connection: Connection, payment: str) -> int:
     """Return the captured amount of `payment` less its refunds."""
-    return _capture_of(connection, payment).amount - _refunded(connection, payment)
+    return _require_capture(connection, payment).amount - _sum_refunds(connection, payment)
 
 
-def _capture_of(connection: Connection, payment: str) -> Payment:
+def _require_capture(connection: Connection, payment: str) -> Payment:
     captured = find(connection, payment, CAPTURE)
     if captured is None:
         raise NotCaptured("the payment to refund has not been captured; capture it first")
     return captured
 
 
-def _refunded(connection: Connection, payment: str) -> int:
+def _sum_refunds(connection: Connection, payment: str) -> int:
     total = select(func.sum(payments.c.amount)).where(
         payments.c.payment == payment, payments.c.action == REFUND
     )
     return int(connection.scalar(total) or 0)
 
 
-def _insert(connection: Connection, row: Payment) -> bool:
+def _insert_booking(connection: Connection, row: Payment) -> bool:
     """Insert `row`, and return whether it is new. The primary key decides between concurrent writers."""
     statement = (
         insert_into(connection, payments)
@@ -100,21 +100,21 @@ def _insert(connection: Connection, row: Payment) -> bool:
 
 
 def _check_refund(connection: Connection, row: Payment) -> None:
-    captured = _capture_of(connection, row.payment)
+    captured = _require_capture(connection, row.payment)
     if captured.customer != row.customer:
         raise RefundRefused("the payment to refund was captured from another customer")
     if captured.currency != row.currency:
         raise RefundRefused(
             f"the payment to refund was captured in {captured.currency}, not in {row.currency}"
         )
-    left = captured.amount - _refunded(connection, row.payment)
+    left = captured.amount - _sum_refunds(connection, row.payment)
     if row.amount > left:
         raise RefundRefused(
             f"{row.amount} cannot be refunded of the {captured.amount} that were captured: {left} are left to refund"
         )
 
 
-def _post(connection: Connection, row: Payment) -> None:
+def _post_entries(connection: Connection, row: Payment) -> None:
     """Insert the debit and credit entries of a booking, creating accounts in sorted order to avoid deadlocks."""
     sign = 1 if row.action == CAPTURE else -1
     sides = {CUSTOMERS + row.customer: -sign * row.amount, REVENUE: sign * row.amount}

@@ -41,18 +41,18 @@ ATTEMPTS_MAX: Final = 5
 POOL_SIZE: Final = 4
 """Size of the connection pool; SQLite has a single writer, and a PostgreSQL worker needs one or two connections."""
 
-CONNECT_SECONDS: Final = 10
+CONNECT_TIMEOUT_SECONDS: Final = 10
 """Timeout for connecting to PostgreSQL; the operating system's default is minutes."""
 
-SILENCE_MS: Final = 15_000
+TCP_TIMEOUT_MS: Final = 15_000
 """Timeout for unacknowledged TCP data; without it a dead connection is noticed only after hours."""
 
-_WAITS: Final = text(
+_SET_TIMEOUTS: Final = text(
     "SELECT set_config('lock_timeout', :wait, true), "
     "set_config('idle_in_transaction_session_timeout', :wait, true)"
 )
 
-_TRANSIENT: Final = frozenset({"40001", "40P01"})
+_TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01"})
 """The retryable PostgreSQL SQLSTATEs: serialization failure and deadlock."""
 
 Result = TypeVar("Result")
@@ -76,8 +76,8 @@ class Database:
             raise NotImplementedError(
                 f"the ledger runs on sqlite and postgresql, not on {self.dialect}"
             )
-        opened = _open_postgresql if self.dialect == "postgresql" else _open_sqlite
-        self.engine: Final[Engine] = opened(url, lock_wait_ms)
+        open_engine = _open_postgresql if self.dialect == "postgresql" else _open_sqlite
+        self.engine: Final[Engine] = open_engine(url, lock_wait_ms)
 
     def close(self) -> None:
         """Close every connection."""
@@ -88,7 +88,7 @@ class Database:
 
         Raises what `work` raises, with no effect; the driver's error (as SQLAlchemy wraps it), with no effect; `CommitUnknown`.
         """
-        return self._tried({}, work)
+        return self._run_with_retries({}, work)
 
     def read(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in a read transaction whose statements all see the same snapshot."""
@@ -96,18 +96,22 @@ class Database:
         if self.dialect == "postgresql":
             # READ COMMITTED would take a new snapshot per statement; SQLite keeps one by default.
             options |= {"isolation_level": "REPEATABLE READ", "postgresql_readonly": True}
-        return self._tried(options, work)
+        return self._run_with_retries(options, work)
 
-    def _tried(self, options: dict[str, Any], work: Callable[[Connection], Result]) -> Result:
+    def _run_with_retries(
+        self, options: dict[str, Any], work: Callable[[Connection], Result]
+    ) -> Result:
         for attempt in range(1, ATTEMPTS_MAX + 1):
             try:
-                return self._attempt(options, work)
+                return self._run_transaction(options, work)
             except DBAPIError as error:
-                if attempt == ATTEMPTS_MAX or not _is_of_the_moment(error):
+                if attempt == ATTEMPTS_MAX or not _is_transient(error):
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    def _attempt(self, options: dict[str, Any], work: Callable[[Connection], Result]) -> Result:
+    def _run_transaction(
+        self, options: dict[str, Any], work: Callable[[Connection], Result]
+    ) -> Result:
         with self.engine.connect() as bare:
             connection = bare.execution_options(**options)
             transaction = connection.begin()
@@ -135,14 +139,14 @@ def _commit(transaction: RootTransaction) -> None:
         ) from error
 
 
-def _is_of_the_moment(error: DBAPIError) -> bool:
+def _is_transient(error: DBAPIError) -> bool:
     """Return whether a database error is safe to retry: a closed connection, deadlock or serialization failure."""
-    return error.connection_invalidated or engines.state_of(error) in _TRANSIENT
+    return error.connection_invalidated or engines.state_of(error) in _TRANSIENT_SQLSTATES
 
 
 def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
     arguments = engines.postgres_arguments(
-        url, connect_seconds=CONNECT_SECONDS, silence_ms=SILENCE_MS
+        url, connect_seconds=CONNECT_TIMEOUT_SECONDS, silence_ms=TCP_TIMEOUT_MS
     )
     if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
         # Prepared statements belong to a session, and a pooler in front may give the next transaction another one.
@@ -152,7 +156,7 @@ def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
     @event.listens_for(engine, "begin")
     def on_begin(connection: Connection) -> None:
         # Set the timeouts per transaction, because a pooler may share the session.
-        connection.execute(_WAITS, {"wait": f"{lock_wait_ms}ms"})
+        connection.execute(_SET_TIMEOUTS, {"wait": f"{lock_wait_ms}ms"})
 
     return engine
 

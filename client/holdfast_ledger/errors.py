@@ -26,9 +26,9 @@ class Duplicate(HoldfastError):
     """
 
     def __init__(self, recorded: Payment, differences: tuple[str, ...]) -> None:
-        odd = f"; the request differs in {', '.join(differences)}" if differences else ""
+        mismatch = f"; the request differs in {', '.join(differences)}" if differences else ""
         hint = "; a further refund needs its own refund_id" if recorded.action == REFUND else ""
-        super().__init__(f"{recorded.action} of this payment is already recorded{odd}{hint}")
+        super().__init__(f"{recorded.action} of this payment is already recorded{mismatch}{hint}")
         self.recorded = recorded
         self.differences = differences
 

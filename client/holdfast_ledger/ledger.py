@@ -16,12 +16,12 @@ from sqlalchemy import func, select
 
 from holdfast.fencing.sql import SqlGuard
 from holdfast_ledger.arguments import (
-    checked_amount,
-    checked_currency,
-    checked_hold,
-    checked_id,
-    checked_refund_id,
     id_text,
+    resolve_keys_and_fence,
+    validate_amount,
+    validate_currency,
+    validate_id,
+    validate_refund_id,
 )
 from holdfast_ledger.audit import check_books
 from holdfast_ledger.bookings import book, find, find_all, refundable
@@ -96,7 +96,7 @@ class Ledger:
             Stale: A later holder has raised the floor.
             CommitUnknown: The response to the commit was lost. Repeat the call.
         """
-        keys, floor = checked_hold(key, fence)
+        keys, floor = resolve_keys_and_fence(key, fence)
         self._database.write(lambda connection: self._guard.raise_floor(connection, keys, floor))
 
     def capture(
@@ -130,13 +130,13 @@ class Ledger:
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
             TypeError, ValueError: An argument is invalid.
         """
-        keys, fence = checked_hold(key, fence)
+        keys, fence = resolve_keys_and_fence(key, fence)
         row = Payment(
-            checked_id("payment", payment),
+            validate_id("payment", payment),
             CAPTURE,
-            checked_id("customer", customer),
-            checked_amount(amount),
-            checked_currency(currency),
+            validate_id("customer", customer),
+            validate_amount(amount),
+            validate_currency(currency),
             fence,
         )
         return self._book(keys, row, exist_ok=exist_ok)
@@ -178,15 +178,15 @@ class Ledger:
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
             TypeError, ValueError: An argument is invalid.
         """
-        keys, fence = checked_hold(key, fence)
+        keys, fence = resolve_keys_and_fence(key, fence)
         row = Payment(
-            checked_id("payment", payment),
+            validate_id("payment", payment),
             REFUND,
-            checked_id("customer", customer),
-            checked_amount(amount),
-            checked_currency(currency),
+            validate_id("customer", customer),
+            validate_amount(amount),
+            validate_currency(currency),
             fence,
-            checked_refund_id(refund_id),
+            validate_refund_id(refund_id),
         )
         return self._book(keys, row, exist_ok=exist_ok)
 
@@ -222,7 +222,7 @@ class Ledger:
         Raises:
             ValueError: `refund_id` is invalid, or is given for a capture.
         """
-        refund = checked_refund_id(refund_id)
+        refund = validate_refund_id(refund_id)
         if refund is not None and action != REFUND:
             raise ValueError(f"refund_id: needs action={REFUND!r}, not {action!r}")
         return self._database.read(

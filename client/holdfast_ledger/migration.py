@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _CREATE_LOCK: Final = 0x686F6C64
 """The advisory lock under which PostgreSQL creates the tables ("hold"), since CREATE TABLE IF NOT EXISTS races with itself."""
 
-_MIGRATED: Final = ("payments", "entries")
+_MIGRATED_TABLES: Final = ("payments", "entries")
 """The tables to migrate, in the order in which writers lock them, to avoid a deadlock."""
 
 _NEW_COLUMN: Final = f"refund_id VARCHAR({NAME_BYTES_MAX}) DEFAULT '' NOT NULL"
@@ -62,7 +62,7 @@ def _refuse_foreign_tables(columns: dict[str, set[str]]) -> None:
 
 
 def _add_refund_ids(connection: Connection) -> None:
-    for table in _MIGRATED:
+    for table in _MIGRATED_TABLES:
         connection.exec_driver_sql(f"ALTER TABLE {table} ADD COLUMN {_NEW_COLUMN}")
     if connection.dialect.name == "postgresql":
         _replace_postgresql_keys(connection)
@@ -76,7 +76,7 @@ def _refuse_references(connection: Connection, tables: tuple[str, ...]) -> None:
     for (_, name), keys in inspect(connection).get_multi_foreign_keys().items():
         for key in keys:
             is_affected = key["referred_schema"] is None and key["referred_table"].lower() in tables
-            if is_affected and name not in _MIGRATED:
+            if is_affected and name not in _MIGRATED_TABLES:
                 raise ValueError(
                     f"cannot add refund ids to the ledger: the table {name!r} has a foreign key to {key['referred_table']!r}; "
                     f"drop it, open the ledger, and create it again (the key of 'payments' becomes {_NEW_KEY})"
@@ -101,14 +101,14 @@ def _rebuild_sqlite_tables(connection: Connection) -> None:
     The stored definitions are reused, which keeps the columns, indexes and triggers that an application has added. No table is
     renamed, because views would follow the new name.
     """
-    _refuse_references(connection, _MIGRATED)
+    _refuse_references(connection, _MIGRATED_TABLES)
     execute = connection.exec_driver_sql
     quote = connection.dialect.identifier_preparer.quote_identifier
     definitions = execute(
         "SELECT type, sql FROM sqlite_master WHERE lower(tbl_name) IN (?, ?) AND sql IS NOT NULL",
-        _MIGRATED,
+        _MIGRATED_TABLES,
     ).all()
-    for table in reversed(_MIGRATED):
+    for table in reversed(_MIGRATED_TABLES):
         execute(
             f"CREATE TABLE holdfast_old_{table} AS SELECT rowid AS holdfast_rowid, * FROM {table}"  # noqa: S608 - constants and quoted names
         )
@@ -116,7 +116,7 @@ def _rebuild_sqlite_tables(connection: Connection) -> None:
     for kind, definition in definitions:
         if kind == "table":
             execute(_OLD_KEY.sub(_NEW_KEY, definition))
-    for table in _MIGRATED:
+    for table in _MIGRATED_TABLES:
         names = ", ".join(quote(row.name) for row in execute(f"PRAGMA table_info({table})"))
         execute(
             f"INSERT INTO {table} (rowid, {names}) SELECT holdfast_rowid, {names} FROM holdfast_old_{table}"  # noqa: S608 - constants and quoted names

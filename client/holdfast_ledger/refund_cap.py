@@ -24,22 +24,22 @@ if TYPE_CHECKING:
 _LOCK_CLASS: Final = 0x72666E64
 """The first half of the advisory lock's key ("rfnd"). The second half is a hash of the payment id."""
 
-_WITHOUT_ID: Final = "NEW.action = 'refund' AND NEW.refund_id = ''"
+_REFUND_WITHOUT_ID: Final = "NEW.action = 'refund' AND NEW.refund_id = ''"
 # A duplicate, and a first refund, pass: the worker refuses them itself, with the errors that its callers expect.
-_EXCEEDS: Final = """
+_EXCEEDS_CAPTURE: Final = """
     NOT EXISTS (SELECT 1 FROM payments WHERE payment = NEW.payment AND action = 'refund' AND refund_id = '')
     AND NEW.amount + (SELECT sum(amount) FROM payments WHERE payment = NEW.payment AND action = 'refund')
         > (SELECT amount FROM payments WHERE payment = NEW.payment AND action = 'capture')
 """
 _MESSAGE: Final = "'the refunds of this payment would exceed its capture'"
-_TRIGGER: Final = f"CREATE TRIGGER holdfast_refund_cap BEFORE INSERT ON payments FOR EACH ROW WHEN ({_WITHOUT_ID})"
+_TRIGGER: Final = f"CREATE TRIGGER holdfast_refund_cap BEFORE INSERT ON payments FOR EACH ROW WHEN ({_REFUND_WITHOUT_ID})"
 _DDL: Final = {
-    "sqlite": (f"{_TRIGGER} BEGIN SELECT RAISE(ABORT, {_MESSAGE}) WHERE {_EXCEEDS}; END",),
+    "sqlite": (f"{_TRIGGER} BEGIN SELECT RAISE(ABORT, {_MESSAGE}) WHERE {_EXCEEDS_CAPTURE}; END",),
     "postgresql": (
         f"""CREATE OR REPLACE FUNCTION holdfast_refund_cap() RETURNS trigger LANGUAGE plpgsql AS $$
         BEGIN
             PERFORM pg_advisory_xact_lock({_LOCK_CLASS}, hashtext(NEW.payment));
-            IF {_EXCEEDS} THEN
+            IF {_EXCEEDS_CAPTURE} THEN
                 RAISE check_violation USING MESSAGE = {_MESSAGE};
             END IF;
             RETURN NEW;

@@ -2,22 +2,20 @@
 
 `run_demo` is the only entry point. It leaves no process running, and its exit code is the verdict.
 
-    handler, control                    the payment handlers with `once`, and without
+    handler, unsafe_handler             the payment handlers with `once`, and without
     provider, provider_*                the simulated payment provider, its process and its client
     books                               the ledger, and the plain table of `without_fence`
     messages, sample, message_queue     the message file and the at-least-once queue
     worker, worker_process, link        a worker process and its connection to the director
     faults, injection                   when handlers fail, and how
-    stage, director                     start the processes and cause the faults
-    scene, view                         the state of the run and its live display
+    runner, director                    start the processes and cause the faults
+    state, display                      the state of the run and its live display
     reconciliation, summary, report     compare the books, decide the verdict, print it
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-
-import holdfast_ledger  # noqa: F401 - fail at import, not during a run, if the extra is missing
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -49,7 +47,7 @@ def run_demo(
         0 if every check passed, 1 if one failed or the demo could not continue, 2 for invalid arguments or an unusable file,
         and 128 plus the signal's number if interrupted.
     """
-    from holdfast_demo.stage import run
+    from holdfast_demo.runner import run
 
     return run(
         messages,

@@ -25,7 +25,7 @@ class InjectedError(Exception):
 
 
 @dataclass
-class Trace:
+class DeliveryTrace:
     """The steps that a handler reached for one delivery, and its ledger write."""
 
     delivery: int = 0
@@ -33,14 +33,14 @@ class Trace:
     write: asyncio.Task[None] | None = None
 
 
-class Injector:
+class FaultInjector:
     """Injects faults into the delivery that `trace` describes."""
 
     def __init__(self, gate: Gate) -> None:
         self.gate = gate
-        self.trace = Trace()
+        self.trace = DeliveryTrace()
 
-    async def reach(self, step: Step) -> None:
+    async def reach_step(self, step: Step) -> None:
         """Report `step`, and fail if a fault is due there."""
         self.trace.steps.add(step)
         fault = await asyncio.to_thread(self.gate, self.trace.delivery, step)
@@ -57,27 +57,27 @@ class Injector:
 class InstrumentedProvider(ProviderClient):
     """A provider client with a step before and after each call."""
 
-    def __init__(self, url: str, timeout_seconds: float, injector: Injector) -> None:
+    def __init__(self, url: str, timeout_seconds: float, injector: FaultInjector) -> None:
         super().__init__(url, timeout_seconds)
         self._injector = injector
 
     async def _execute(self, request: Message, idempotency_key: str) -> str:
-        await self._injector.reach(Step.BEFORE_PROVIDER)
+        await self._injector.reach_step(Step.BEFORE_PROVIDER)
         reference = await super()._execute(request, idempotency_key)
-        await self._injector.reach(Step.AFTER_PROVIDER)
+        await self._injector.reach_step(Step.AFTER_PROVIDER)
         return reference
 
     async def _find(self, order: Order) -> str | None:
-        await self._injector.reach(Step.BEFORE_LOOKUP)
+        await self._injector.reach_step(Step.BEFORE_LOOKUP)
         reference = await super()._find(order)
-        await self._injector.reach(Step.AFTER_LOOKUP)
+        await self._injector.reach_step(Step.AFTER_LOOKUP)
         return reference
 
 
 class InstrumentedLedger:
     """The calls of `AsyncLedger` that the handlers use, with a step inside and after each write."""
 
-    def __init__(self, books: Books, injector: Injector) -> None:
+    def __init__(self, books: Books, injector: FaultInjector) -> None:
         self._books = books
         self._injector = injector
 
@@ -102,4 +102,4 @@ class InstrumentedLedger:
         )
         await asyncio.shield(trace.write)
         in_body = Step.AFTER_PROVIDER in trace.steps
-        await self._injector.reach(Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE)
+        await self._injector.reach_step(Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE)

@@ -3,7 +3,7 @@
 There is no port, so no other process can connect. If either process ends, the other one reads the end of the stream.
 
     link   director: {"settings": {...}}                 worker: {"ready": true}
-           director: {"delivery": 7, "message": {...}}   worker: a `Report`
+           director: {"delivery": 7, "message": {...}}   worker: a `DeliveryReport`
            director: {"end": true}
     gate   worker: {"delivery": 7, "step": ...}          director: {"fault": ...}
 
@@ -57,7 +57,7 @@ class Outcome(StrEnum):
 
 
 @dataclass
-class Report:
+class DeliveryReport:
     """A worker's report on one delivery."""
 
     delivery: int
@@ -81,13 +81,13 @@ async def receive(reader: asyncio.StreamReader) -> dict[str, Any]:
         raise LinkClosed(str(error)) from None
     if not line.endswith(b"\n"):
         raise LinkClosed("the other demo process closed the connection")
-    answer = json.loads(line)
-    if not isinstance(answer, dict):
+    response = json.loads(line)
+    if not isinstance(response, dict):
         raise LinkClosed("the other demo process sent JSON that is not an object")
-    return answer
+    return response
 
 
-async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | Report) -> None:
+async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | DeliveryReport) -> None:
     """Send one JSON object to the other process, or raise `LinkClosed`."""
     try:
         writer.write(msgspec.json.encode(body) + b"\n")
@@ -103,15 +103,15 @@ class GateClient:
         self._socket = gate
         self._lock = threading.Lock()  # the thread of a cancelled handler may still be waiting
 
-    def ask(self, delivery: int, step: Step) -> Fault | None:
+    def request_fault(self, delivery: int, step: Step) -> Fault | None:
         """Report a step, and block until the director answers with a fault or None. Raises `LinkClosed`."""
         request = msgspec.json.encode({"delivery": delivery, "step": step})
         try:
             with self._lock:
                 self._socket.sendall(request + b"\n")
-                answer = self._socket.recv(LINE_BYTES_MAX)
+                response = self._socket.recv(LINE_BYTES_MAX)
         except ConnectionError as error:
             raise LinkClosed(str(error)) from None
-        if not answer:
+        if not response:
             raise LinkClosed("the demo director closed the connection")
-        return msgspec.json.decode(answer, type=dict[str, Fault | None])["fault"]
+        return msgspec.json.decode(response, type=dict[str, Fault | None])["fault"]

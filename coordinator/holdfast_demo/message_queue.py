@@ -62,7 +62,7 @@ class MessageQueue:
 
     def take(self, worker: str, now: float) -> Delivery | None:
         """Hand out the next message, or None if none is ready."""
-        self._advance(now)
+        self._requeue_expired(now)
         if not self._ready:
             return None
         index = self._ready.popleft()
@@ -88,14 +88,14 @@ class MessageQueue:
 
     def nack(self, number: int, now: float, delay_seconds: float) -> bool:
         """Requeue a delivery's message after a delay; return False if the delivery had already ended."""
-        self._advance(now)
+        self._requeue_expired(now)
         lease = self._leases.pop(number, None)
         if lease is None:
             return False
         heapq.heappush(self._delayed, (now + delay_seconds, lease.delivery.index))
         return True
 
-    def worker_gone(self, worker: str, now: float) -> int:
+    def requeue_from_worker(self, worker: str, now: float) -> int:
         """Requeue all messages of a dead worker immediately, and return their number."""
         numbers = [number for number, lease in self._leases.items() if lease.worker == worker]
         for number in numbers:
@@ -109,7 +109,7 @@ class MessageQueue:
             times.append(self._delayed[0][0])
         return min(times, default=None)
 
-    def open_messages(self, order: Order) -> int:
+    def count_unsettled(self, order: Order) -> int:
         """Count the unsettled messages that ask for this order."""
         return self._open_orders[order]
 
@@ -118,7 +118,7 @@ class MessageQueue:
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 
     def _settle(self, number: int, now: float) -> bool:
-        self._advance(now)
+        self._requeue_expired(now)
         lease = self._leases.pop(number, None)
         if lease is None:
             return False
@@ -127,7 +127,7 @@ class MessageQueue:
         self._open_orders[lease.delivery.message.order] -= 1
         return True
 
-    def _advance(self, now: float) -> None:
+    def _requeue_expired(self, now: float) -> None:
         """Move messages whose delay or visibility timeout has expired to the front of the queue."""
         for number, lease in list(self._leases.items()):
             if lease.expires_at <= now:

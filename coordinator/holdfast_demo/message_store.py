@@ -15,10 +15,10 @@ from typing import Final, NamedTuple, overload
 CONFLICTS_KEPT_MAX: Final = 3
 """Maximum conflicts reported in detail; the rest are only counted."""
 
-_GROUPS: Final = 4
+_CONFLICT_PASSES: Final = 4
 """Number of passes of the conflict check; indexing all payments at once would double the memory use."""
 
-_BETWEEN: Final = "\0"
+_FIELD_SEPARATOR: Final = "\0"
 
 
 DEFAULT_REFUND_ID: Final = "default"
@@ -74,22 +74,22 @@ class Message:
         return f"{self.amount} {self.currency} of customer {self.customer!r}"
 
 
-class Messages(Sequence[Message]):
+class PackedMessages(Sequence[Message]):
     """A sequence of payment messages, packed into about 50 bytes each and decoded on access."""
 
     def __init__(self) -> None:
         self._bytes = bytearray()
         self._ends = array("Q", (0,))
 
-    def add(self, written: str) -> None:
+    def add(self, packed: str) -> None:
         """Append a message in the format of `pack_message`."""
-        self._bytes += written.encode()
+        self._bytes += packed.encode()
         self._ends.append(len(self._bytes))
 
     def are_equal(self, first: int, second: int) -> bool:
         """Return whether the messages at two indexes are equal, without decoding them."""
-        ends, written = self._ends, self._bytes
-        return written[ends[first] : ends[first + 1]] == written[ends[second] : ends[second + 1]]
+        ends, packed = self._ends, self._bytes
+        return packed[ends[first] : ends[first + 1]] == packed[ends[second] : ends[second + 1]]
 
     def __len__(self) -> int:
         return len(self._ends) - 1
@@ -101,9 +101,9 @@ class Messages(Sequence[Message]):
     def __getitem__(self, index: int | slice) -> Message | tuple[Message, ...]:
         if isinstance(index, slice):
             return tuple(self[each] for each in range(*index.indices(len(self))))
-        place = range(len(self))[index]
-        written = self._bytes[self._ends[place] : self._ends[place + 1]].decode()
-        payment, customer, action, amount, currency, *refund_id = written.split(_BETWEEN)
+        position = range(len(self))[index]
+        packed = self._bytes[self._ends[position] : self._ends[position + 1]].decode()
+        payment, customer, action, amount, currency, *refund_id = packed.split(_FIELD_SEPARATOR)
         return Message(payment, customer, action, int(amount), currency, *refund_id)
 
     def __iter__(self) -> Iterator[Message]:
@@ -111,7 +111,7 @@ class Messages(Sequence[Message]):
 
     def __eq__(self, other: object) -> bool:
         """Compare element by element with any sequence of messages."""
-        if isinstance(other, Messages):
+        if isinstance(other, PackedMessages):
             return self._bytes == other._bytes and self._ends == other._ends
         if not isinstance(other, Sequence):
             return NotImplemented
@@ -123,7 +123,7 @@ class Messages(Sequence[Message]):
         return f"<{len(self)} messages>"
 
 
-def joined(payment: str, customer: str, action: str, amount: int | str, currency: str) -> str:
+def pack_message(payment: str, customer: str, action: str, amount: int | str, currency: str) -> str:
     """Join the fields of a message with NUL characters, which no field may contain."""
     return f"{payment}\0{customer}\0{action}\0{amount}\0{currency}"
 
@@ -137,39 +137,39 @@ class Conflict:
     reason: str
 
 
-def conflicts(messages: Messages, looks: array[int]) -> tuple[list[Conflict], int]:
+def find_conflicts(messages: PackedMessages, id_hashes: array[int]) -> tuple[list[Conflict], int]:
     """Return the first contradictory message pairs and their total count, given each message's payment id hash."""
     found: list[Conflict] = []
     count = 0
-    for group in range(_GROUPS):
+    for group in range(_CONFLICT_PASSES):
         first_of: dict[int, int] = {}
         # Orders that are not the first of their payment: refunds, and ids that only look alike.
         first_of_order: dict[Order, int] = {}
-        for place, look_ in enumerate(looks):
-            if look_ % _GROUPS != group:
+        for position, id_hash in enumerate(id_hashes):
+            if id_hash % _CONFLICT_PASSES != group:
                 continue
-            first = first_of.setdefault(look_, place)
-            if first == place or messages.are_equal(first, place):
+            first = first_of.setdefault(id_hash, position)
+            if first == position or messages.are_equal(first, position):
                 continue
-            message, before = messages[place], messages[first]
-            reason = _reason(before, message)
+            message, before = messages[position], messages[first]
+            reason = _conflict_reason(before, message)
             if reason is None and message.order != before.order:
-                first = first_of_order.setdefault(message.order, place)
-                reason = None if first == place else _reason(messages[first], message)
+                first = first_of_order.setdefault(message.order, position)
+                reason = None if first == position else _conflict_reason(messages[first], message)
             if reason is not None:
                 count += 1
-                found.append(Conflict(first, place, reason))
+                found.append(Conflict(first, position, reason))
                 if len(found) > CONFLICTS_KEPT_MAX:
                     found.remove(max(found, key=lambda each: each.second))
     return sorted(found, key=lambda each: each.second), count
 
 
-def look(payment: str) -> int:
+def hash_payment_id(payment: str) -> int:
     """Hash a payment id, ignoring case and leading zeros."""
     return hash(payment.casefold().lstrip("0"))
 
 
-def _reason(first: Message, second: Message) -> str | None:
+def _conflict_reason(first: Message, second: Message) -> str | None:
     if first.payment == second.payment:
         if first.customer != second.customer or first.currency != second.currency:
             return "all messages of a payment must have the same customer and currency"

@@ -12,7 +12,7 @@ from typing import Final
 
 from holdfast_demo.message_store import Message, Order
 
-KEY_SECONDS: Final = 0.2
+IDEMPOTENCY_KEY_TTL_SECONDS: Final = 0.2
 """How long an idempotency key is remembered. It is shorter than the queue's retry delay, as after a long outage."""
 
 TIMEOUT_EVERY: Final = 8
@@ -39,7 +39,7 @@ class LookupFailed(Exception):
 
 
 @dataclass
-class Statement:
+class ProviderStatement:
     """The provider's books: every movement of money, every declined request, and the number of dropped responses."""
 
     movements: list[Message] = field(default_factory=list)
@@ -51,7 +51,7 @@ class Provider:
     """Executes charges and refunds, and records them in `statement`."""
 
     def __init__(self) -> None:
-        self.statement = Statement()
+        self.statement = ProviderStatement()
         self._keys: OrderedDict[str, tuple[float, str]] = OrderedDict()
         self._references: dict[Order, str] = {}
         self._refundable: Counter[str] = Counter()
@@ -69,7 +69,7 @@ class Provider:
             raise Declined(reason)
         self.statement.movements.append(request)
         reference = f"psp-{len(self.statement.movements)}"
-        self._keys[idempotency_key] = (now + KEY_SECONDS, reference)
+        self._keys[idempotency_key] = (now + IDEMPOTENCY_KEY_TTL_SECONDS, reference)
         self._references[request.order] = reference
         sign = 1 if request.action == "collect" else -1
         self._refundable[request.payment] += sign * request.amount

@@ -10,7 +10,7 @@ import msgspec
 
 from holdfast_demo.message_store import Message, Order
 from holdfast_demo.provider import Declined as Declined
-from holdfast_demo.provider import LookupFailed, Statement
+from holdfast_demo.provider import LookupFailed, ProviderStatement
 
 STATEMENT_TIMEOUT_SECONDS: Final = 60.0
 """Timeout for fetching the provider's statement: covers process startup, or listing a million movements."""
@@ -55,9 +55,9 @@ class ProviderClient:
         """Return the reference of a refund, or None. Raises `LookupFailed`."""
         return await self._find(Order(payment, "refund", refund_id))
 
-    async def statement(self) -> Statement:
+    async def statement(self) -> ProviderStatement:
         """Fetch the provider's books."""
-        return msgspec.json.decode(await self._request("GET", "/statement"), type=Statement)
+        return msgspec.json.decode(await self._request("GET", "/statement"), type=ProviderStatement)
 
     async def _execute(self, request: Message, idempotency_key: str) -> str:
         headers = {"Idempotency-Key": idempotency_key}

@@ -12,7 +12,7 @@ from holdfast_demo.message_store import Message, Order
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from holdfast_demo.provider import Statement
+    from holdfast_demo.provider import ProviderStatement
 
 
 class Status(StrEnum):
@@ -44,7 +44,7 @@ class Finding:
 
 def reconcile(
     messages: Iterable[Message],
-    statement: Statement,
+    statement: ProviderStatement,
     booked: Iterable[Message],
     keys_in_doubt: Collection[str],
 ) -> list[Finding]:
@@ -106,7 +106,7 @@ class Total:
         return self.provider.amount - self.ledger.amount - self.in_doubt.amount
 
 
-def add_up(findings: Iterable[Finding]) -> list[Total]:
+def compute_totals(findings: Iterable[Finding]) -> list[Total]:
     """Sum both sets of books by action and currency."""
     totals: dict[tuple[str, str], Total] = {}
 

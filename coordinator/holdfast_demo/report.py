@@ -10,8 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.provider import KEY_SECONDS
-from holdfast_demo.reconciliation import Status, add_up
+from holdfast_demo.provider import IDEMPOTENCY_KEY_TTL_SECONDS
+from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -21,24 +21,26 @@ if TYPE_CHECKING:
     from holdfast_demo.reconciliation import Finding, Sum
     from holdfast_demo.summary import Summary
 
-LISTED_MAX: Final = 8
+LISTED_ORDERS_MAX: Final = 8
 """Maximum orders printed per list of the report; `--json` includes all."""
 
 
 def show_summary(console: Console, summary: Summary) -> None:
     """Print the final report of the demo."""
     sections: dict[str, Iterable[RenderableType]] = {
-        "Faults": _faults(summary),
-        "Books: amounts in minor units (number of entries)": [_books(summary)],
-        "Orders": _orders(summary),
-        "Equal partial refunds of one payment, for example": _list(_equal_refunds(summary)),
-        "In doubt: blocked until recover succeeds or an operator runs `holdfast resolve`": _list(
+        "Faults": _render_faults(summary),
+        "Books: amounts in minor units (number of entries)": [_render_books(summary)],
+        "Orders": _render_orders(summary),
+        "Equal partial refunds of one payment, for example": _render_findings(
+            _find_equal_refunds(summary)
+        ),
+        "In doubt: blocked until recover succeeds or an operator runs `holdfast resolve`": _render_findings(
             summary.in_doubt
         ),
-        "Violations": _list(summary.violations),
+        "Violations": _render_findings(summary.violations),
         "Checks": (
             Text(f"kept    {text}", "green") if kept else Text(f"BROKEN  {text}", "bold red")
-            for text, kept in summary.promises.items()
+            for text, kept in summary.checks.items()
         ),
     }
     for title, content in sections.items():
@@ -48,27 +50,27 @@ def show_summary(console: Console, summary: Summary) -> None:
                 console.print(Padding.indent(part, 2))
 
 
-def _faults(summary: Summary) -> Iterator[RenderableType]:
-    scene = summary.scene
-    counts = {step: [scene.faults[step, fault] for fault in Fault] for step in Step}
+def _render_faults(summary: Summary) -> Iterator[RenderableType]:
+    state = summary.state
+    counts = {step: [state.faults[step, fault] for fault in Fault] for step in Step}
     rows = [(step, *row) for step, row in counts.items() if any(row)]
-    yield _table(("handler interrupted", *Fault), rows)
+    yield _render_table(("handler interrupted", *Fault), rows)
     yield Text(
-        f"provider: {summary.provider_timeouts} timeouts after moving money; idempotency keys last {KEY_SECONDS} s"
+        f"provider: {summary.provider_timeouts} timeouts after moving money; idempotency keys last {IDEMPOTENCY_KEY_TTL_SECONDS} s"
     )
     yield Text(
-        f"queue:    {scene.messages} messages for {len(summary.findings)} orders, and {scene.redelivered} redeliveries"
+        f"queue:    {state.messages} messages for {len(summary.findings)} orders, and {state.redelivered} redeliveries"
     )
     yield Text(
-        f"cluster:  leader {scene.leader_killed} killed; longest time without a grant {scene.gaps.longest_seconds:.1f} s"
+        f"cluster:  leader {state.leader_killed} killed; longest time without a grant {state.gaps.longest_seconds:.1f} s"
     )
-    if scene.frozen is not None:
+    if state.frozen is not None:
         yield Text(
-            f"worker:   {scene.frozen.worker} frozen past its lease, after charging and before booking"
+            f"worker:   {state.frozen.worker} frozen past its lease, after charging and before booking"
         )
 
 
-def _books(summary: Summary) -> Table:
+def _render_books(summary: Summary) -> Table:
     def cell(entries: Sum) -> str:
         return f"{entries.amount} ({entries.count})" if entries.count else "-"
 
@@ -78,21 +80,21 @@ def _books(summary: Summary) -> Table:
             *map(cell, (total.provider, total.ledger, total.in_doubt)),
             total.unexplained,
         )
-        for total in add_up(summary.findings)
+        for total in compute_totals(summary.findings)
     ]
-    return _table(("", "provider", "ledger", "in doubt", "unexplained"), rows)
+    return _render_table(("", "provider", "ledger", "in doubt", "unexplained"), rows)
 
 
-def _orders(summary: Summary) -> Iterator[RenderableType]:
+def _render_orders(summary: Summary) -> Iterator[RenderableType]:
     counts = Counter((each.status, each.message.action) for each in summary.findings)
     rows = [(status, counts[status, "collect"], counts[status, "refund"]) for status in Status]
-    yield _table(("", "collects", "refunds"), [row for row in rows if any(row[1:])])
-    if recovered := len(summary.scene.recovered):
+    yield _render_table(("", "collects", "refunds"), [row for row in rows if any(row[1:])])
+    if recovered := len(summary.state.recovered):
         yield Text(f"interrupted orders that recover found at the provider: {recovered}")
-    yield Text(f"repeated messages answered with the stored result: {summary.scene.already_done}")
+    yield Text(f"repeated messages answered with the stored result: {summary.state.already_done}")
 
 
-def _equal_refunds(summary: Summary) -> list[Finding]:
+def _find_equal_refunds(summary: Summary) -> list[Finding]:
     """Return the first two refunds that differ only in their id, if there are any."""
     seen: dict[tuple[str, int], Finding] = {}
     for each in summary.findings:
@@ -103,19 +105,19 @@ def _equal_refunds(summary: Summary) -> list[Finding]:
     return []
 
 
-def _list(findings: Sequence[Finding]) -> Iterator[Text]:
-    for each in findings[:LISTED_MAX]:
+def _render_findings(findings: Sequence[Finding]) -> Iterator[Text]:
+    for each in findings[:LISTED_ORDERS_MAX]:
         message = each.message
         yield Text(
             f"{message.order} (amount {message.amount}, {message.currency}): "
             f"{len(each.provider)} at the provider, {len(each.ledger)} in the ledger",
             "bold red" if each.status.is_violation else "",
         )
-    if len(findings) > LISTED_MAX:
-        yield Text(f"and {len(findings) - LISTED_MAX} more; --json lists all")
+    if len(findings) > LISTED_ORDERS_MAX:
+        yield Text(f"and {len(findings) - LISTED_ORDERS_MAX} more; --json lists all")
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
+def _render_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for index, heading in enumerate(headings):
         table.add_column(heading, justify="right" if index else "left", overflow="fold")

@@ -7,18 +7,18 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from holdfast_demo.provider import IN_DOUBT_CUSTOMER
-from holdfast_demo.reconciliation import Status, add_up
+from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:
     from holdfast_demo.reconciliation import Finding
-    from holdfast_demo.scene import Scene
+    from holdfast_demo.state import DemoState
 
 
 @dataclass(frozen=True)
 class Summary:
     """The results of a finished demo run."""
 
-    scene: Scene
+    state: DemoState
     findings: list[Finding]
     ledger_balanced: bool
     provider_timeouts: int
@@ -35,9 +35,9 @@ class Summary:
         return [each for each in self.findings if each.status is Status.IN_DOUBT]
 
     @property
-    def promises(self) -> dict[str, bool]:
+    def checks(self) -> dict[str, bool]:
         """The pass or fail result of each demo check, keyed by its description."""
-        scene, frozen = self.scene, self.scene.frozen
+        state, frozen = self.state, self.state.frozen
         agree = all(
             each.provider == each.ledger or each.status is Status.IN_DOUBT for each in self.findings
         )
@@ -49,8 +49,8 @@ class Summary:
             "provider and ledger agree on every order that is not in doubt": agree,
             "each order happened once, was declined, or is listed as in doubt": not self.violations,
             "an order is in doubt only if the provider cannot look it up": recovered,
-            "no message is left over": scene.settled == scene.messages,
-            "the leader was killed, and came back": scene.leader_back,
+            "no message is left over": state.settled == state.messages,
+            "the leader was killed, and came back": state.leader_back,
             "a frozen worker was overtaken": overtaken,
             "its late write was refused as stale": refused,
             "the ledger balances": self.ledger_balanced,
@@ -59,18 +59,18 @@ class Summary:
     @property
     def ok(self) -> bool:
         """Whether every check of the demo passed."""
-        return all(self.promises.values())
+        return all(self.checks.values())
 
     def as_json(self) -> dict[str, Any]:
         """Return the result as one object for scripts."""
-        scene, frozen = self.scene, self.scene.frozen
+        state, frozen = self.state, self.state.frozen
         counts = Counter(each.status for each in self.findings)
         due = [
             each for each in self.findings if each.status is Status.ONCE or each.status.is_violation
         ]
         return {
             "ok": self.ok,
-            "messages": scene.messages,
+            "messages": state.messages,
             "malformed_lines": self.malformed_lines,
             "orders": len(self.findings),
             "payments": len(due),
@@ -78,24 +78,24 @@ class Summary:
             "captured_more_than_once": counts[Status.REPEATED],
             "not_captured": sum(not each.ledger for each in due),
             "declined": counts[Status.DECLINED] + counts[Status.NOTHING_TO_REFUND],
-            "recovered": len(scene.recovered),
-            "duplicates_ignored": scene.duplicates,
-            "answered_already_done": scene.already_done,
-            "conflicting_duplicates": scene.conflicting,
-            "refused_for_good": scene.rejected,
-            "delivered_again": scene.redelivered,
-            "stale_writes_refused": scene.stale_writes,
+            "recovered": len(state.recovered),
+            "duplicates_ignored": state.duplicates,
+            "answered_already_done": state.already_done,
+            "conflicting_duplicates": state.conflicting,
+            "refused_for_good": state.rejected,
+            "delivered_again": state.redelivered,
+            "stale_writes_refused": state.stale_writes,
             "frozen_worker": None if frozen is None else frozen.worker,
             "late_write": None if frozen is None else frozen.late_write,
-            "leader_killed": scene.leader_killed,
-            "longest_without_grant_seconds": round(scene.gaps.longest_seconds, 2),
+            "leader_killed": state.leader_killed,
+            "longest_without_grant_seconds": round(state.gaps.longest_seconds, 2),
             "ledger_balanced": self.ledger_balanced,
             "provider_timeouts": self.provider_timeouts,
             "faults": [
                 {"step": step.name.lower(), "fault": fault.name.lower(), "times": times}
-                for (step, fault), times in sorted(scene.faults.items())
+                for (step, fault), times in sorted(state.faults.items())
             ],
-            "books": [asdict(total) for total in add_up(self.findings)],
+            "books": [asdict(total) for total in compute_totals(self.findings)],
             "in_doubt": [_finding_json(each) for each in self.in_doubt],
             "violations": [_finding_json(each) for each in self.violations],
             "recorded_twice": [
@@ -103,7 +103,7 @@ class Summary:
                 for each in self.findings
                 if len(each.ledger) > 1
             ],
-            "promises": [{"promise": text, "kept": kept} for text, kept in self.promises.items()],
+            "promises": [{"promise": text, "kept": kept} for text, kept in self.checks.items()],
         }
 
 

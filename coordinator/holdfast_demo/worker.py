@@ -13,17 +13,17 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.fencing import Stale
-from holdfast_demo import control, handler, link
+from holdfast_demo import handler, link, unsafe_handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import Step
 from holdfast_demo.injection import (
+    DeliveryTrace,
+    FaultInjector,
     InjectedError,
-    Injector,
     InstrumentedLedger,
     InstrumentedProvider,
-    Trace,
 )
-from holdfast_demo.link import Outcome, Report
+from holdfast_demo.link import DeliveryReport, Outcome
 from holdfast_demo.message_store import Message
 from holdfast_demo.provider import Declined, LookupFailed
 from holdfast_demo.provider_client import NoResponse
@@ -48,21 +48,23 @@ class Worker:
     def __init__(
         self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
     ) -> None:
-        self._injector = Injector(gate)
+        self._injector = FaultInjector(gate)
         provider = InstrumentedProvider(
             settings.provider, settings.provider_timeout_seconds, self._injector
         )
         ledger = cast("AsyncLedger", InstrumentedLedger(books, self._injector))
-        create = control.create_handlers if settings.without_once else handler.create_handlers
+        create = (
+            unsafe_handler.create_handlers if settings.without_once else handler.create_handlers
+        )
         self._handlers = create(client, provider, ledger)
 
-    async def process(self, delivery: int, message: Message) -> Report:
+    async def process(self, delivery: int, message: Message) -> DeliveryReport:
         """Run the handler of a message in a task of its own, and return the outcome."""
-        trace = self._injector.trace = Trace(delivery)
+        trace = self._injector.trace = DeliveryTrace(delivery)
         task = asyncio.create_task(self._handle(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
-        report = Report(delivery, *_outcome_of(task, trace))
+        report = DeliveryReport(delivery, *_outcome_of(task, trace))
         if trace.write is not None:
             try:
                 await trace.write
@@ -84,7 +86,7 @@ class Worker:
             await self._injector.reach_step(Step.BEFORE_ACK)
 
 
-def _outcome_of(task: asyncio.Task[None], trace: Trace) -> tuple[Outcome, str]:
+def _outcome_of(task: asyncio.Task[None], trace: DeliveryTrace) -> tuple[Outcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
         task.result()
@@ -101,7 +103,7 @@ def _outcome_of(task: asyncio.Task[None], trace: Trace) -> tuple[Outcome, str]:
     return Outcome.DONE if trace.steps else Outcome.ALREADY_DONE, ""
 
 
-async def work(link_socket: socket.socket, gate_socket: socket.socket) -> None:
+async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> None:
     """Process messages until the queue ends. Raises `link.LinkClosed` if the director ends first."""
     reader, writer = await asyncio.open_connection(sock=link_socket, limit=link.LINE_BYTES_MAX)
     with closing(writer):
@@ -128,7 +130,7 @@ def main() -> int:
     holdfast.release_on_sigterm()
     link_socket, gate_socket = (socket.socket(fileno=int(number)) for number in sys.argv[1:3])
     try:
-        asyncio.run(work(link_socket, gate_socket))
+        asyncio.run(run_worker(link_socket, gate_socket))
     except link.LinkClosed:
         return 1  # the director has ended, so there is no more work
     return 0

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast_demo.faults import Fault
 
-END_WITHIN_SECONDS: Final = 5.0
+EXIT_GRACE_SECONDS: Final = 5.0
 """Grace period for a worker to close its session and exit before it is killed."""
 
 
@@ -80,11 +80,11 @@ class WorkerProcess:
         """Send a message to the worker. Raises `link.LinkClosed`."""
         await link.send(self._tasks[1], body)
 
-    async def next_at_gate(self) -> dict[str, Any]:
+    async def receive_step(self) -> dict[str, Any]:
         """Wait for the worker to report its next handler step, or raise `link.LinkClosed` if it has exited."""
         return await link.receive(self._gate[0])
 
-    async def open_gate(self, fault: Fault | None = None) -> None:
+    async def resume_step(self, fault: Fault | None = None) -> None:
         """Let the worker continue, or make it fail with `fault`. Raises `link.LinkClosed`."""
         await link.send(self._gate[1], {"fault": fault})
 
@@ -106,7 +106,7 @@ class WorkerProcess:
     async def finish(self) -> None:
         """Wait for the worker to exit, and kill it after the grace period."""
         try:
-            await asyncio.wait_for(self._process.wait(), END_WITHIN_SECONDS)
+            await asyncio.wait_for(self._process.wait(), EXIT_GRACE_SECONDS)
         except TimeoutError:
             await self.kill()
         self._close()

@@ -458,8 +458,10 @@ def test_snapshots_are_taken_as_the_file_says(write):
     text = (ROOT / "cluster.yml").read_text()
     for name in ("snapshots:", "  after_entries", "  after_mib", "  keep_entries"):
         text = text.replace(f"# {name}", name)
-    assert load(write(text), {}).snapshots == config.Snapshots(100_000, 64, 10_000)
-    assert load(ROOT / "cluster.yml", {}).snapshots == config.Snapshots(100_000, 64, 10_000)
+    assert load(write(text), {}).snapshots == config.SnapshotThresholds(100_000, 64, 10_000)
+    assert load(ROOT / "cluster.yml", {}).snapshots == config.SnapshotThresholds(
+        100_000, 64, 10_000
+    )
     with pytest.raises(config.ConfigError, match=r"\$\.snapshots\.after_mib.*0 is outside"):
         load(write(good() | {"snapshots": {"after_mib": 0}}), {})
 

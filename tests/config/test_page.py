@@ -13,14 +13,14 @@ from holdfast.table import Limits
 from holdfast_coordinator.config import (
     ENV_SECRET,
     ENV_SECRET_FILE,
-    FILE,
+    ClusterFile,
     ConfigError,
     HttpLimits,
     load,
+    page,
+    setting_paths,
 )
-from holdfast_coordinator.config import page as config_page
-from holdfast_coordinator.config import setting_paths as config_walk
-from holdfast_coordinator.config.page import LIMITS, SETTINGS, Between, Undescribed
+from holdfast_coordinator.config.page import LIMIT_RANGES, SETTINGS, UndocumentedSetting, ValueRange
 from holdfast_coordinator.logs import ENV_FORMAT
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ COMPANIONS: dict[str, dict[str, Any]] = {
 }
 """What else stands in a section while one of its settings is tried."""
 
-NARROWED: dict[str, Between] = {
-    "timing.heartbeat_ms": Between(10, 19_999),
-    "timing.election_ms_min": Between(31, 59_999),
-    "timing.election_ms_max": Between(32, 60_000),
+NARROWED: dict[str, ValueRange] = {
+    "timing.heartbeat_ms": ValueRange(10, 19_999),
+    "timing.election_ms_min": ValueRange(31, 59_999),
+    "timing.election_ms_max": ValueRange(32, 60_000),
 }
 """What the others leave of a setting's limits."""
 
@@ -54,7 +54,7 @@ def good() -> dict[str, Any]:
 
 def test_the_page_is_made_from_the_code() -> None:
     """Renew it with `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`."""
-    assert PAGE.read_text() == config_page.render()
+    assert PAGE.read_text() == page.render()
 
 
 def test_the_page_names_the_variables() -> None:
@@ -76,23 +76,25 @@ def test_every_row_says_unit_default_and_reason() -> None:
 def test_a_setting_that_nobody_describes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever adds one has to say what it is; and what is described must exist."""
     monkeypatch.delitem(SETTINGS, "timing.heartbeat_ms")
-    with pytest.raises(Undescribed, match=r"timing\.heartbeat_ms: put a docstring below it"):
-        config_page.render()
+    with pytest.raises(
+        UndocumentedSetting, match=r"timing\.heartbeat_ms: put a docstring below it"
+    ):
+        page.render()
     monkeypatch.undo()
     monkeypatch.setitem(SETTINGS, "timing.pace_ms", SETTINGS["timing.heartbeat_ms"])
-    with pytest.raises(Undescribed, match=r"no such setting: timing\.pace_ms"):
-        config_page.render()
+    with pytest.raises(UndocumentedSetting, match=r"no such setting: timing\.pace_ms"):
+        page.render()
 
 
-def bounded() -> Iterator[tuple[str, Between]]:
+def bounded() -> Iterator[tuple[str, ValueRange]]:
     """Every setting that the page gives a least and a greatest value."""
     for path, setting in SETTINGS.items():
-        if isinstance(setting.limits, Between):
+        if isinstance(setting.limits, ValueRange):
             yield path, NARROWED.get(path, setting.limits)
     for owner in (Limits, HttpLimits):
         for name in owner.__dataclass_fields__:
             if name != "quotas":
-                yield f"limits.{name}", LIMITS.get(name, config_page.COUNT)
+                yield f"limits.{name}", LIMIT_RANGES.get(name, page.POSITIVE_RANGE)
 
 
 def with_setting(path: str, value: int) -> dict[str, Any]:
@@ -110,7 +112,7 @@ def with_setting(path: str, value: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("path", "limits"), list(bounded()), ids=str)
 def test_the_limits_of_the_page_are_the_real_ones(
-    path: str, limits: Between, tmp_path: Path
+    path: str, limits: ValueRange, tmp_path: Path
 ) -> None:
     """The least and the greatest are taken, what lies just outside is refused."""
     file = tmp_path / "cluster.yml"
@@ -133,7 +135,7 @@ def test_every_section_refuses_a_name_that_does_not_exist_with_the_nearest_that_
 ) -> None:
     """In the file itself and in each of its sections, present and future: the types decide."""
     file = tmp_path / "cluster.yml"
-    for path, fields in config_walk.walk(FILE):
+    for path, fields in setting_paths.walk_sections(ClusterFile):
         raw = good()
         place: Any = raw
         for step in path.split(".") if path else ():

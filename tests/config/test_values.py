@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 from holdfast_coordinator.config import ConfigError, load
-from holdfast_coordinator.config.values import Ambiguous, advice, whole_number
+from holdfast_coordinator.config.values import (
+    AmbiguousInteger,
+    integer_hint,
+    mark_ambiguous_integer,
+)
 
 TEXT = """\
 cluster: c1
@@ -142,19 +146,19 @@ def test_a_legacy_code_page_is_named_with_its_line(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("written", "value", "taken"),
-    [("0", 0, 0), ("07", 7, 7), ("1_000", 1000, 1000), ("0x10", 16, 16), ("-5", -5, -5), ("010", 8, Ambiguous("010", 8))],
+    [("0", 0, 0), ("07", 7, 7), ("1_000", 1000, 1000), ("0x10", 16, 16), ("-5", -5, -5), ("010", 8, AmbiguousInteger("010", 8))],
 )  # fmt: skip
 def test_only_numbers_with_two_readings_are_ambiguous(
     written: str, value: int, taken: object
 ) -> None:
-    assert whole_number(written, value) == taken
+    assert mark_ambiguous_integer(written, value) == taken
 
 
 def test_no_advice_is_a_wrong_number() -> None:
     """Half a millisecond and an unknown unit have none."""
-    assert advice("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
-    assert advice("$.timing.heartbeat_ms", "3 ticks") == "; write the number alone"
-    assert advice("$.timing.heartbeat_ms", "soon") == "; write a whole number"
+    assert integer_hint("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
+    assert integer_hint("$.timing.heartbeat_ms", "3 ticks") == "; write the number alone"
+    assert integer_hint("$.timing.heartbeat_ms", "soon") == "; write a whole number"
 
 
 # -- the secret ------------------------------------------------------------------------------------------------------------

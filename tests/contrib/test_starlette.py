@@ -180,7 +180,7 @@ async def test_a_coordinator_that_cannot_be_reached_is_asked_again(unreachable: 
     paused = asyncio.Event()
 
     async def pause(seconds: float) -> None:
-        assert seconds == leading.STAND_AGAIN_SECONDS
+        assert seconds == leading.CAMPAIGN_RETRY_SECONDS
         paused.set()
         await asyncio.get_running_loop().create_future()
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_demo import run_demo, stage
+from holdfast_demo import run_demo, runner
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -207,11 +207,11 @@ async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
 
     async def play(*_):
         asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGINT)
-        await stage._until_cancelled()
+        await runner._until_cancelled()
         return "the figures"
 
-    monkeypatch.setattr(stage, "_play", play)
-    ended = stage._run_until_signalled(None, None, tmp_path, None, stage._Output())
+    monkeypatch.setattr(runner, "_play", play)
+    ended = runner._run_until_signalled(None, None, tmp_path, None, runner._Output())
     assert await ended == "the figures"
 
 
@@ -221,12 +221,12 @@ async def test_a_demo_that_nobody_reads_ends_as_with_ctrl_c(monkeypatch, tmp_pat
     os.close(read_end)
     with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", unread)
-        out = stage._Output()
+        out = runner._Output()
 
         async def play(*_):
             out.print("w1: FROZEN")
             await asyncio.get_running_loop().create_future()
 
-        patched.setattr(stage, "_play", play)
-        with pytest.raises(stage._Interrupted):
-            await stage._run_until_signalled(None, None, tmp_path, None, out)
+        patched.setattr(runner, "_play", play)
+        with pytest.raises(runner._Interrupted):
+            await runner._run_until_signalled(None, None, tmp_path, None, out)

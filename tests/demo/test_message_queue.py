@@ -75,7 +75,7 @@ def test_what_a_dead_worker_had_is_delivered_again_at_once(queue: MessageQueue) 
     lost, kept = queue.take("dead", 0.0), queue.take("alive", 0.0)
     assert lost is not None
     assert kept is not None
-    assert queue.worker_gone("dead", 1.0) == 1
+    assert queue.requeue_from_worker("dead", 1.0) == 1
     again = queue.take("alive", 1.0)
     assert again is not None
     assert again.index == lost.index
@@ -95,13 +95,13 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
 def test_it_knows_what_is_still_asked_for() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
-    assert queue.open_messages(message(1).order) == 2
+    assert queue.count_unsettled(message(1).order) == 2
     assert queue.has_work_besides("customers/other")
     for _ in range(2):
         delivery = queue.take("w", 0.0)
         assert delivery is not None
         queue.ack(delivery.number, 0.0)
-    assert queue.open_messages(message(1).order) == 0
+    assert queue.count_unsettled(message(1).order) == 0
     assert not queue.has_work_besides("customers/other")
     assert queue.has_work_besides(None)
 
@@ -128,6 +128,6 @@ def test_no_message_is_ever_lost(seed: int, size: int) -> None:
         elif fate < 0.6:
             queue.nack(delivery.number, now, rng.random())
         elif fate < 0.7:
-            queue.worker_gone(rng.choice("ab"), now)
+            queue.requeue_from_worker(rng.choice("ab"), now)
     assert queue.is_done
     assert sorted(settled) == list(range(size))

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast_demo import messages as module
-from holdfast_demo.messages import Malformed, Message, MessagesError, read_messages
+from holdfast_demo.messages import MalformedLine, Message, MessagesError, read_messages
 from holdfast_demo.sample import SAMPLE_FILE, as_text
 
 if TYPE_CHECKING:
@@ -303,7 +303,7 @@ def test_all_malformed_lines_are_counted_and_some_are_kept(tmp_path: Path) -> No
     """A file that is all wrong is reported in a few lines."""
     intake = read_messages(write(tmp_path / "m.jsonl", *[b"no"] * 50))
     assert (len(intake.malformed), intake.malformed_count) == (20, 50)
-    assert intake.malformed[0] == Malformed(1, "not a JSON object")
+    assert intake.malformed[0] == MalformedLine(1, "not a JSON object")
 
 
 def test_what_cannot_be_read_is_refused_with_its_name(tmp_path: Path) -> None:

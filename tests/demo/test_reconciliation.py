@@ -10,23 +10,23 @@ import pytest
 from rich.console import Console
 
 from holdfast_demo.message_store import Message
-from holdfast_demo.provider import IN_DOUBT_CUSTOMER, Statement
+from holdfast_demo.provider import IN_DOUBT_CUSTOMER, ProviderStatement
 from holdfast_demo.reconciliation import Status, reconcile
 from holdfast_demo.report import show_summary
-from holdfast_demo.scene import Frozen, Scene
+from holdfast_demo.state import DemoState, FrozenWorker
 from holdfast_demo.summary import Summary
 
 ONE = Message("[b]p-1", IN_DOUBT_CUSTOMER, "collect", 500, "EUR")
 WRONG = replace(ONE, amount=501)
 REFUND = replace(ONE, action="refund", amount=200, refund_id="r1")
-FROZEN = Frozen("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
+FROZEN = FrozenWorker("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
 
 
 def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
     keys = {each.order.key for each in in_doubt}
-    findings = reconcile(messages, Statement(provider, list(declined)), ledger, keys)
-    scene = Scene({}, {}, 1, settled=1, leader_killed="n1", leader_back=True, frozen=FROZEN)
-    return Summary(replace(scene, **changes), findings, True, 0, 0)
+    findings = reconcile(messages, ProviderStatement(provider, list(declined)), ledger, keys)
+    state = DemoState({}, {}, 1, settled=1, leader_killed="n1", leader_back=True, frozen=FROZEN)
+    return Summary(replace(state, **changes), findings, True, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_doubt_that_recover_could_have_settled_fails_the_demo():
 )
 def test_correct_books_are_not_enough(change, broken):
     summary = judge([ONE], [ONE], [ONE], **change)
-    assert [text for text, kept in summary.promises.items() if not kept] == [broken]
+    assert [text for text, kept in summary.checks.items() if not kept] == [broken]
 
 
 def test_the_report_shows_both_books_and_names_each_difference():

@@ -42,7 +42,7 @@ class Shop:
 
 @pytest.fixture
 async def shop(tmp_path, monkeypatch):
-    monkeypatch.setattr(provider, "KEY_SECONDS", 0.0)
+    monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 0.0)
     simulated = provider.Provider()
     listener, url = provider_server.listen()
     with listener, closing(FencedBooks(tmp_path / "books.db")) as books:
@@ -78,7 +78,7 @@ async def test_the_control_moves_money_twice_and_its_ledger_does_not_show_it(sho
 
 
 async def test_the_control_is_correct_while_the_provider_remembers_its_keys(shop, monkeypatch):
-    monkeypatch.setattr(provider, "KEY_SECONDS", 3600.0)
+    monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 3600.0)
     for message in ORDERS:
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
         await shop.deliver(message, without_once=True)

@@ -22,7 +22,7 @@ from sqlalchemy.dialects import mysql
 from holdfast.fencing import REFUSED_TOTAL, MemoryGuard, Stale, checked_keys
 from holdfast.fencing.dbapi import DbapiGuard
 from holdfast.fencing.sql import SqlGuard, fences_table
-from holdfast.fencing.statements import rendered
+from holdfast.fencing.statements import render_statement
 
 if TYPE_CHECKING:
     from conftest import Guard, OnDatabase
@@ -320,7 +320,7 @@ def test_each_parameter_style_of_pep_249_is_spoken(
     """The driver's module says which; a percent sign is doubled only where the driver halves it."""
     values = {"fence": 7, "key": "k"}
     template = "IN {table} {key} = {fence} 5%"
-    assert rendered(template, values, table='"a %"', paramstyle=paramstyle) == (
+    assert render_statement(template, values, table='"a %"', paramstyle=paramstyle) == (
         statement,
         parameters,
     )
@@ -328,7 +328,7 @@ def test_each_parameter_style_of_pep_249_is_spoken(
 
 def test_a_parameter_style_of_nobody_is_refused() -> None:
     with pytest.raises(NotImplementedError, match="none of PEP 249"):
-        rendered("{key}", {"key": 1}, table="t", paramstyle="mustache")
+        render_statement("{key}", {"key": 1}, table="t", paramstyle="mustache")
 
 
 def test_refusals_are_counted_where_the_user_counts() -> None:

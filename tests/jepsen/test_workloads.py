@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast_coordinator.redis.view import View
+from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.run import Variant, run
 from holdfast_jepsen.workloads import mix
@@ -31,8 +31,8 @@ def test_a_storm_renews_many_sessions_at_once() -> None:
     variant = Variant(workload=mix.STORM, kinds=("kill-leader", "pause-client"))
     outcome = run(1, variant=variant, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
-    together = Counter(lease.sent for lease in outcome.history.leases)
-    assert sum(count >= mix.CROWD for count in together.values()) > 3
+    batcher = Counter(lease.sent for lease in outcome.history.leases)
+    assert sum(count >= mix.CROWD for count in batcher.values()) > 3
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Planted: what only reads is answered from the table as applied at this node, however old that is."""
-    monkeypatch.setattr(View, "has_read", False)
+    monkeypatch.setattr(KeyspaceView, "has_read", False)
     variant = Variant(workload=REDIS_PORT, kinds=("isolate-leader",))
     verdicts = (run(seed, variant=variant, fault_seconds=8.0).verdict for seed in range(5))
     assert "invalid" in verdicts

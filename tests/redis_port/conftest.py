@@ -17,10 +17,10 @@ from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import Rates
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_coordinator.node.applied_table import HalfApplied
-from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.handshake import Introduction
-from holdfast_coordinator.redis.requests import Requests
-from holdfast_coordinator.redis.signals import Signals
+from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.handshake import ClientHandshake
+from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.signals import ReleaseNotifier
 from servers.absent import cannot_run
 from servers.leader import leader_of
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.access import Access
     from holdfast_coordinator.node.types import Submission
-    from holdfast_coordinator.redis.protocol import Answer
+    from holdfast_coordinator.redis.protocol import Response
 
 
 class OneNode:
@@ -89,18 +89,18 @@ class OneNode:
 class Speaker:
     """A connection that is asked with words: `await say("SET", "k", "v", "NX")`."""
 
-    def __init__(self, client_of: Callable[[Speaker], Client]) -> None:
-        self.gone: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.sent: asyncio.Queue[Answer] = asyncio.Queue()
+    def __init__(self, client_of: Callable[[Speaker], CommandDispatcher]) -> None:
+        self.disconnected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.sent: asyncio.Queue[Response] = asyncio.Queue()
         """What subscriptions tell."""
-        self._answers: asyncio.Queue[Answer] = asyncio.Queue()
+        self._answers: asyncio.Queue[Response] = asyncio.Queue()
         self._client = client_of(self)
 
-    def answered(self, answer: Answer) -> None:
+    def respond(self, answer: Response) -> None:
         self._answers.put_nowait(answer)
 
     async def __call__(self, *words: str | bytes | int) -> Any:
-        self._client.ask(
+        self._client.handle_request(
             [word if isinstance(word, bytes) else str(word).encode() for word in words]
         )
         return await self._answers.get()
@@ -115,27 +115,27 @@ def node() -> OneNode:
 async def connect(node: OneNode) -> AsyncIterator[Callable[..., Speaker]]:
     """Another client of `node`."""
     numbers = itertools.count(1)
-    metrics, signals = Metrics(), Signals(cast("Any", node))
-    requests = Requests(
+    metrics, notifier = Metrics(), ReleaseNotifier(cast("Any", node))
+    requests = RequestContext(
         cast("Any", node), metrics, Rates((), metrics.now), lambda: f"{next(numbers):032}"
     )
 
     def connect(access: Access | None = None) -> Speaker:
         number = next(numbers)
-        introduction = Introduction(access, None, "127.0.0.1", number, 3)
+        handshake = ClientHandshake(access, None, "127.0.0.1", number, 3)
         return Speaker(
-            lambda speaker: Client(
+            lambda speaker: CommandDispatcher(
                 requests,
-                signals,
-                introduction,
-                speaker.gone,
-                speaker.answered,
+                notifier,
+                handshake,
+                speaker.disconnected,
+                speaker.respond,
                 speaker.sent.put_nowait,
             )
         )
 
     yield connect
-    signals.stop()
+    notifier.stop()
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import redis
 
-from holdfast_coordinator.redis.protocol import Failure, NoArray, Reply, Status
+from holdfast_coordinator.redis.protocol import ErrorReply, NullArray, Reply, StatusReply
 
 from .test_scripts import EXTEND, RELEASE, TAKE_ALL
 
@@ -61,11 +61,11 @@ def asked(server: redis.Redis, words: tuple[Any, ...]) -> Any:
 
 def as_told(reply: Reply) -> Any:
     """As redis-py gives it."""
-    if isinstance(reply, Status):
+    if isinstance(reply, StatusReply):
         return reply.text.encode()
-    if isinstance(reply, Failure):
+    if isinstance(reply, ErrorReply):
         return "an error"
-    if isinstance(reply, NoArray):
+    if isinstance(reply, NullArray):
         return None
     return [as_told(each) for each in reply] if isinstance(reply, list) else reply
 
@@ -118,7 +118,7 @@ async def test_any_commands_answer_the_same(say: Speaker, server: redis.Redis, s
             assert 0 <= ours - theirs + unit <= (now() - began + 2) * unit, (words, ours, theirs)
         elif ours == "an error" and theirs != "an error":
             # Two keys that were taken together are changed together, and two locks in two requests.
-            assert isinstance(reply, Failure)
+            assert isinstance(reply, ErrorReply)
             assert "together" in reply.text or "one request changes one lock" in reply.text
             server.delete("a", "b", "c", "d")
             for each in "abc":

@@ -10,9 +10,9 @@ import pytest
 
 from holdfast.table import Acquire, ForceRelease, Granted, OpenSession, Release
 from holdfast_coordinator.access import AccessFile, GrantFile, IdentityFile, checked
-from holdfast_coordinator.redis.lease_renewal import renew
-from holdfast_coordinator.redis.protocol import NO_ARRAY, Failure, Status, encode
-from holdfast_coordinator.redis.scripts import RELEASES
+from holdfast_coordinator.redis.lease_renewal import renew_persistent_locks
+from holdfast_coordinator.redis.protocol import NULL_ARRAY, ErrorReply, StatusReply, encode_reply
+from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
     from .conftest import OneNode, Speaker
 
-OK = Status("OK")
+OK = StatusReply("OK")
 DAY_MS = 24 * 3600 * 1000
 
 
 def said(reply: Reply) -> str:
-    assert isinstance(reply, Failure), reply
+    assert isinstance(reply, ErrorReply), reply
     return reply.text
 
 
@@ -59,7 +59,7 @@ async def test_without_a_time_a_lock_has_no_end(say: Speaker, node: OneNode) -> 
     await say("SET", "timed", "me", "PX", DAY_MS)
     for _ in range(30):  # hours
         node.pass_time(3_600_000)
-        await renew(node)  # type: ignore[arg-type]  # as much of a node as it needs
+        await renew_persistent_locks(node)  # type: ignore[arg-type]  # as much of a node as it needs
     assert (await say("TTL", "k"), await say("GET", "k")) == (-1, b"me")
     assert await say("GET", "timed") is None
     assert await say("EXPIRE", "k", 10) == 1
@@ -135,7 +135,7 @@ async def test_any_short_value_comes_back(say: Speaker, value: bytes) -> None:
     assert await say("GET", "k") == value
     assert await say("SET", "k", "me", "IFEQ", value) == OK
     assert await say("SET", "k", value, "XX") == OK
-    assert await say("EVAL", RELEASES[0], 1, "k", value) == 1
+    assert await say("EVAL", RELEASE_SCRIPTS[0], 1, "k", value) == 1
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ async def test_what_is_refused_names_the_cause(
     say: Speaker, words: tuple[str, ...], reason: str
 ) -> None:
     assert reason in said(await say(*words))
-    assert await say("PING") == Status("PONG")
+    assert await say("PING") == StatusReply("PONG")
 
 
 async def test_a_transaction_acts_as_one_or_not_at_all(
@@ -181,10 +181,10 @@ async def test_a_transaction_acts_as_one_or_not_at_all(
         if between:
             await other(*between)
         assert await say("MULTI") == OK
-        assert await say("DEL", "k") == Status("QUEUED")
+        assert await say("DEL", "k") == StatusReply("QUEUED")
         return await say("EXEC")
 
-    assert await release_if_mine(("SET", "k", "you")) == NO_ARRAY
+    assert await release_if_mine(("SET", "k", "you")) == NULL_ARRAY
     assert await say("GET", "k") == b"you"
     await say("SET", "k", "me")
     assert await release_if_mine() == [1]
@@ -234,7 +234,7 @@ async def test_who_waits_for_a_lock_is_told_when_it_is_free(
     await say("SET", "lock:k", "me", "NX", "EX", 5)
     first = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 0))
     second = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 60))
-    assert await say("BLPOP", "lock-signal:k", "0.01") == NO_ARRAY
+    assert await say("BLPOP", "lock-signal:k", "0.01") == NULL_ARRAY
     assert not first.done()
     unlock = """
         redis.call("del", KEYS[2])
@@ -253,8 +253,8 @@ async def test_who_waits_for_a_lock_is_told_when_it_is_free(
 async def test_who_has_gone_waits_no_more(say: Speaker) -> None:
     await say("SET", "lock:k", "me", "NX")
     waiting = asyncio.create_task(say("BLPOP", "lock-signal:k", 0))
-    say.gone.set_result(None)
-    assert await waiting == NO_ARRAY
+    say.disconnected.set_result(None)
+    assert await waiting == NULL_ARRAY
 
 
 async def test_redisson_counts_how_often_its_owner_has_entered(say: Speaker) -> None:
@@ -276,17 +276,17 @@ async def test_a_channel_tells_when_its_lock_is_free(say: Speaker) -> None:
     """Between the answers to other requests, as long as somebody subscribes."""
     channel = b"redisson_lock__channel:{k}"
     await say("SET", "k", "me", "NX")
-    assert encode(await say("SUBSCRIBE", channel), 3) == (
+    assert encode_reply(await say("SUBSCRIBE", channel), 3) == (
         b">3\r\n$9\r\nsubscribe\r\n$26\r\n%b\r\n:1\r\n" % channel
     )
     assert await say("PING") == [b"pong", b""]
     assert say.sent.empty()
     await say("DEL", "k")
     assert (
-        encode(await say.sent.get(), 2)
+        encode_reply(await say.sent.get(), 2)
         == b"*3\r\n$7\r\nmessage\r\n$26\r\n%b\r\n$1\r\n0\r\n" % channel
     )
     for _ in range(2):
-        assert b"unsubscribe" in encode(await say("UNSUBSCRIBE"), 2)
-    assert await say("PING") == Status("PONG")
+        assert b"unsubscribe" in encode_reply(await say("UNSUBSCRIBE"), 2)
+    assert await say("PING") == StatusReply("PONG")
     assert "not messages" in said(await say("SUBSCRIBE", "news"))

@@ -8,15 +8,15 @@ import random
 import pytest
 
 from holdfast_coordinator.redis.protocol import (
-    NO_ARRAY,
+    NULL_ARRAY,
     REQUEST_BYTES_MAX,
-    Failure,
+    ErrorReply,
     ProtocolError,
     Reply,
     RequestReader,
-    Status,
-    TooLarge,
-    encode,
+    RequestTooLarge,
+    StatusReply,
+    encode_reply,
 )
 
 
@@ -29,7 +29,7 @@ def read_all(reader: RequestReader) -> list[list[bytes] | str]:
     while True:
         try:
             each = reader.next()
-        except TooLarge:
+        except RequestTooLarge:
             found.append("too large")
             continue
         if each is None:
@@ -130,14 +130,14 @@ def test_any_bytes_end_in_requests_or_an_error(seed: int) -> None:
     ("reply", "second", "third"),
     [
         (None, b"$-1\r\n", b"_\r\n"),
-        (NO_ARRAY, b"*-1\r\n", b"_\r\n"),
+        (NULL_ARRAY, b"*-1\r\n", b"_\r\n"),
         (7, b":7\r\n", b":7\r\n"),
         (b"a\r\n", b"$3\r\na\r\n\r\n", b"$3\r\na\r\n\r\n"),
-        (Status("OK"), b"+OK\r\n", b"+OK\r\n"),
-        (Failure("ERR a\r\n+b"), b"-ERR a +b\r\n", b"-ERR a +b\r\n"),
+        (StatusReply("OK"), b"+OK\r\n", b"+OK\r\n"),
+        (ErrorReply("ERR a\r\n+b"), b"-ERR a +b\r\n", b"-ERR a +b\r\n"),
         ([1, [b"x"]], b"*2\r\n:1\r\n*1\r\n$1\r\nx\r\n", b"*2\r\n:1\r\n*1\r\n$1\r\nx\r\n"),
         ({b"a": 1}, b"*2\r\n$1\r\na\r\n:1\r\n", b"%1\r\n$1\r\na\r\n:1\r\n"),
     ],
 )
 def test_replies_in_both_versions(reply: Reply, second: bytes, third: bytes) -> None:
-    assert (encode(reply, 2), encode(reply, 3)) == (second, third)
+    assert (encode_reply(reply, 2), encode_reply(reply, 3)) == (second, third)

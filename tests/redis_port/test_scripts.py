@@ -8,9 +8,14 @@ import pytest
 
 from holdfast.table import Acquire, CloseSession, OpenSession, SetLease
 from holdfast_coordinator.access import EVERYBODY
-from holdfast_coordinator.redis.protocol import Failure, Status
-from holdfast_coordinator.redis.scripts import RELEASES, Scripts, answer, evaluate
-from holdfast_coordinator.redis.view import OF_ANOTHER_KIND, Caller, CommandError, View
+from holdfast_coordinator.redis.protocol import ErrorReply, StatusReply
+from holdfast_coordinator.redis.scripts import (
+    RELEASE_SCRIPTS,
+    ScriptCache,
+    interpret_script,
+    run_script,
+)
+from holdfast_coordinator.redis.view import FOREIGN_LOCK_VALUE, Caller, CommandError, KeyspaceView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,9 +61,9 @@ return #KEYS
         ("return 1 < 2 == true", 1),
         ("return {1, 'a', {2}, false, 5}", [1, b"a", [2], None, 5]),
         ("return {1, nil, 3}", [1]),
-        ("return {ok = 'FINE'}", Status("FINE")),
-        ("return redis.error_reply('MINE is this')", Failure("MINE is this")),
-        ("return redis.status_reply([[YES]])", Status("YES")),
+        ("return {ok = 'FINE'}", StatusReply("FINE")),
+        ("return redis.error_reply('MINE is this')", ErrorReply("MINE is this")),
+        ("return redis.status_reply([[YES]])", StatusReply("YES")),
         ("local t = {} t.a = 1; t['b'] = t.a + 1 return t.b", 2),
         ("local n = 0 for i = 10, 1, -3 do n = n + i end return n", 22),
         ("local n = 0 while true do n = n + 1 if n > 4 then break end end return n", 5),
@@ -83,7 +88,7 @@ return #KEYS
     ],
 )
 async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -> None:
-    assert await say("EVAL", script, 0) == answer
+    assert await say("EVAL", script, 0) == run_script
 
 
 @pytest.mark.parametrize(
@@ -112,12 +117,12 @@ async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -
 )
 async def test_what_a_script_may_not(say: Speaker, script: str, reason: str) -> None:
     reply = await say("EVAL", script, 1, "k")
-    assert isinstance(reply, Failure)
+    assert isinstance(reply, ErrorReply)
     assert reason in reply.text
-    assert await say("PING") == Status("PONG")
+    assert await say("PING") == StatusReply("PONG")
 
 
-@pytest.mark.parametrize("script", [*RELEASES, RELEASE.encode()])
+@pytest.mark.parametrize("script", [*RELEASE_SCRIPTS, RELEASE.encode()])
 async def test_the_usual_release_does_what_its_script_says(
     say: Speaker, node: OneNode, script: bytes
 ) -> None:
@@ -127,12 +132,12 @@ async def test_the_usual_release_does_what_its_script_says(
     await say("SET", "lock-signal:k", "me", "PX", 5_000)
     node.apply(OpenSession("holdfast-client", 60_000))
     node.apply(Acquire(("theirs",), "holdfast-client"))
-    scripts = Scripts()
+    scripts = ScriptCache()
     kept = scripts.find(scripts.load(script))
     assert kept.is_release
 
-    def done(run: Callable[[View], Reply]) -> object:
-        view = View(node.machine, Caller(EVERYBODY, "somebody"), lambda: "new")
+    def done(run: Callable[[KeyspaceView], Reply]) -> object:
+        view = KeyspaceView(node.machine, Caller(EVERYBODY, "somebody"), lambda: "new")
         try:
             return run(view), view.build_operation(), view.has_read
         except CommandError as error:
@@ -140,18 +145,18 @@ async def test_the_usual_release_does_what_its_script_says(
 
     keys = [b"mine", b"yours", b"theirs", b"free", b"lock-signal:k", b"\xff", b""]
     for key in keys:
-        for text in (b"me", b"you", OF_ANOTHER_KIND, b""):
-            assert done(lambda view: answer(kept, view, [key], [text])) == done(  # noqa: B023
-                lambda view: evaluate(kept.script, view, [key], [text])  # noqa: B023
+        for text in (b"me", b"you", FOREIGN_LOCK_VALUE, b""):
+            assert done(lambda view: run_script(kept, view, [key], [text])) == done(  # noqa: B023
+                lambda view: interpret_script(kept.script, view, [key], [text])  # noqa: B023
             ), (key, text)
     for given in (([], [b"me"]), ([b"mine"], [])):
-        assert done(lambda view: answer(kept, view, *given)) == done(  # noqa: B023
-            lambda view: evaluate(kept.script, view, *given)  # noqa: B023
+        assert done(lambda view: run_script(kept, view, *given)) == done(  # noqa: B023
+            lambda view: interpret_script(kept.script, view, *given)  # noqa: B023
         )
 
 
 def test_another_script_is_evaluated() -> None:
-    scripts = Scripts()
+    scripts = ScriptCache()
     for script in (EXTEND.encode(), RELEASE.replace("return 0", "return 1").encode()):
         assert not scripts.find(scripts.load(script)).is_release
 
@@ -184,7 +189,7 @@ async def test_several_keys_are_taken_together_or_not_at_all(say: Speaker, node:
     assert await say("EXISTS", "a") == 0
     assert await say("EVAL", TAKE_ALL, 2, "a", "d", "me", 5_000) == 2
     reply = await say("DEL", "a")
-    assert isinstance(reply, Failure)
+    assert isinstance(reply, ErrorReply)
     assert "together with other keys" in reply.text
     both = "for i, k in ipairs(KEYS) do if redis.call('get', k) == ARGV[1] then redis.call('del', k) end end"
     assert await say("EVAL", both, 2, "a", "d", "me") is None
@@ -196,7 +201,7 @@ async def test_scripts_are_known_by_their_digest(say: Speaker) -> None:
     assert isinstance(digest, bytes)
     assert await say("SCRIPT", "EXISTS", digest.upper(), "0" * 40) == [1, 0]
     assert await say("EVALSHA", digest, 1, "k", "me") == 0
-    assert await say("SCRIPT", "FLUSH") == Status("OK")
+    assert await say("SCRIPT", "FLUSH") == StatusReply("OK")
     reply = await say("EVALSHA", digest, 1, "k", "me")
-    assert isinstance(reply, Failure)
+    assert isinstance(reply, ErrorReply)
     assert reply.text.startswith("NOSCRIPT")

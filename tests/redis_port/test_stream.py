@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from holdfast_coordinator.redis import stream as module
-from holdfast_coordinator.redis.protocol import Status
-from holdfast_coordinator.redis.stream import READ_BYTES, REQUESTS_PER_TURN, Stream
+from holdfast_coordinator.redis.protocol import StatusReply
+from holdfast_coordinator.redis.stream import READ_BYTES, REQUESTS_PER_TURN, RedisStream
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.redis.connection import Client
+    from holdfast_coordinator.redis.connection import CommandDispatcher
 
 
 class Transport:
@@ -45,26 +45,26 @@ class Transport:
 class Asked:
     """Answers at once, but for WAIT, which is answered by the test."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: RedisStream) -> None:
         self.stream = stream
         self.has_quit = self.has_ended = False
-        self.introduction = SimpleNamespace(version=2, identity="somebody")
-        self.ordinary = None
+        self.handshake = SimpleNamespace(version=2, identity="somebody")
+        self.fast_path_caller = None
         self.asked: list[bytes] = []
 
-    def ask(self, request: list[bytes]) -> None:
+    def handle_request(self, request: list[bytes]) -> None:
         self.asked.append(request[0])
         self.has_quit = request[0] == b"QUIT"
         if request[0] != b"WAIT":
             self.answer(request[0].decode())
 
     def answer(self, text: str) -> None:
-        self.stream.answered(Status(text))
+        self.stream.respond(StatusReply(text))
 
-    def wait_no_more(self) -> None:
+    def cancel_blpop(self) -> None:
         """It waits for no lock."""
 
-    def end(self) -> None:
+    def cancel_request(self) -> None:
         self.has_ended = True
 
 
@@ -72,12 +72,12 @@ class Connected:
     def __init__(self, identity: str | None = "somebody") -> None:
         self.transport = Transport()
 
-        def begin(stream: Stream) -> Client:
+        def begin(stream: RedisStream) -> CommandDispatcher:
             self.client = Asked(stream)
-            self.client.introduction.identity = identity
-            return cast("Client", self.client)
+            self.client.handshake.identity = identity
+            return cast("CommandDispatcher", self.client)
 
-        self.stream = Stream(begin, cast("Any", None))
+        self.stream = RedisStream(begin, cast("Any", None))
         self.stream.left = lambda: None
         self.stream.connection_made(cast("Any", self.transport))
 
@@ -158,7 +158,7 @@ async def test_nothing_is_begun_for_a_client_that_takes_no_answers(
     assert not connected.client.asked
     stream.resume_writing()
     assert connected.told == [b"+a\r\n"]
-    monkeypatch.setattr(module, "ANSWER_SECONDS_MAX", 0)
+    monkeypatch.setattr(module, "RESPONSE_SECONDS_MAX", 0)
     stream.pause_writing()
     while not connected.client.has_ended:  # noqa: ASYNC110 - a timer of the loop does it
         await asyncio.sleep(0)
@@ -182,7 +182,7 @@ async def test_a_client_has_to_say_who_it_is(monkeypatch: pytest.MonkeyPatch) ->
     """Requests that are refused give it no more time."""
     monkeypatch.setattr(module, "REQUEST_SECONDS_MAX", 0)
     stranger, friend = Connected(identity=None), Connected(identity=None)
-    friend.client.introduction.identity = "somebody"
+    friend.client.handshake.identity = "somebody"
     friend.stream.data_received(b"*1\r\n$1\r\na\r\n")
     while not stranger.client.has_ended:
         stranger.stream.data_received(b"*1\r\n$1\r\na\r\n")

@@ -76,7 +76,7 @@ _BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-deliv
 _DELAY_PREFIX: Final = re.compile(r"^(?:(?:[01]\.){28})+")
 """The bits of the delay, which Celery puts before the routing key of a delayed message for a quorum queue."""
 
-_TRANSIENT: Final = (
+_TRANSIENT_ERRORS: Final = (
     holdfast.NotAcquired,
     holdfast.Unreachable,
     holdfast.UnknownOutcome,
@@ -85,14 +85,14 @@ _TRANSIENT: Final = (
     holdfast.LockLost,
     SoftTimeLimitExceeded,
 )
-"""Errors outside the body after which another delivery may succeed, except for the subclasses in `_FINAL`."""
-_FINAL: Final = (holdfast.AlreadyDone, holdfast.InDoubt)
+"""Errors outside the body after which another delivery may succeed, except for the subclasses in `_FINAL_ERRORS`."""
+_FINAL_ERRORS: Final = (holdfast.AlreadyDone, holdfast.InDoubt)
 
 _calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast tasks", default=())
 """The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
 
 _clients: weakref.WeakKeyDictionary[Celery, holdfast.Client] = weakref.WeakKeyDictionary()
-_connecting = threading.Lock()
+_clients_mutex = threading.Lock()
 
 
 def client_of(app: Celery) -> holdfast.Client:
@@ -107,14 +107,14 @@ def client_of(app: Celery) -> holdfast.Client:
     Raises:
         ImproperlyConfigured: `holdfast_address` is not set.
     """
-    with _connecting:
+    with _clients_mutex:
         client = _clients.get(app)
         if client is None:
             address = app.conf.get("holdfast_address")
             if not address:
                 raise ImproperlyConfigured(
                     "app.conf.holdfast_address is not set; set it to the URLs of the cluster's nodes or of another "
-"lock store"
+                    "lock store"
                 )
             options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
             client = _clients[app] = holdfast.connect_sync(address, **options)
@@ -170,7 +170,7 @@ class _GuardedTask(_Task):
         return self.run(*args, **kwargs) if is_last else following(*args, **kwargs)
 
     @contextmanager
-    def _calling(self, state: object) -> Iterator[None]:
+    def _track_call(self, state: object) -> Iterator[None]:
         before = _calls.set((*_calls.get(), (self, state)))
         try:
             yield
@@ -186,7 +186,11 @@ class _GuardedTask(_Task):
 
     def _can_requeue(self, error: Exception) -> bool:
         has_message = not (self._is_direct_call() or self.request.is_eager)
-        return has_message and isinstance(error, _TRANSIENT) and not isinstance(error, _FINAL)
+        return (
+            has_message
+            and isinstance(error, _TRANSIENT_ERRORS)
+            and not isinstance(error, _FINAL_ERRORS)
+        )
 
     def _topic_queue(self) -> str | None:
         """Return the queue of a message from a topic exchange, if its routing key identifies one.
@@ -204,7 +208,7 @@ class _GuardedTask(_Task):
         ]
         return names[0] if len(names) == 1 else None
 
-    def _go_back(self, error: Exception) -> NoReturn:
+    def _requeue(self, error: Exception) -> NoReturn:
         """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
         request = self.request
         attempts = int(request.get(ATTEMPTS_HEADER) or 0)
@@ -221,7 +225,7 @@ class _GuardedTask(_Task):
             for name, value in (request.headers or {}).items()
             if not name.startswith(_BROKER_HEADERS)
         }
-        again = self.signature_from_request(
+        signature = self.signature_from_request(
             request,
             queue=self._topic_queue(),
             countdown=seconds,
@@ -230,13 +234,13 @@ class _GuardedTask(_Task):
         )
         log.info("task %s goes back to the queue for %d s: %s", request.id, seconds, error)
         try:
-            again.apply_async()
+            signature.apply_async()
         except Exception as failure:
             log.exception("task %s cannot go back to the queue", request.id)
             if self.acks_late:  # the broker still has the message
                 raise Reject(failure, requeue=True) from failure
             raise error from failure  # it was acknowledged already, and a failure is visible, unlike a dropped message
-        raise Retry(exc=error, when=seconds, sig=again) from error  # type: ignore[arg-type]  # int is a Real
+        raise Retry(exc=error, when=seconds, sig=signature) from error  # type: ignore[arg-type]  # int is a Real
 
 
 @dataclass
@@ -279,7 +283,7 @@ class LockedTask(_GuardedTask):
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         state = _LockedCall()
-        with self._calling(state), state.locks:
+        with self._track_call(state), state.locks:
             return call(*args, **kwargs)
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
@@ -314,7 +318,7 @@ class LockedTask(_GuardedTask):
         )
         try:
             grant = state.locks.enter_context(lock)
-        except _TRANSIENT as error:
+        except _TRANSIENT_ERRORS as error:
             return self._handle_refusal(error, keys)
         before = running_grant.set(grant)
         state.is_locked = True
@@ -337,10 +341,10 @@ class LockedTask(_GuardedTask):
             raise error
         # After any other error, no other worker is known to do the work.
         if type(error) is holdfast.NotAcquired and self.lock_when_held == "ignore":
-            self._ignore(error)
-        self._go_back(error)
+            self._drop_message(error)
+        self._requeue(error)
 
-    def _ignore(self, error: holdfast.NotAcquired) -> NoReturn:
+    def _drop_message(self, error: holdfast.NotAcquired) -> NoReturn:
         """Drop the message. A caller that waits for its result gets `TaskRevokedError`."""
         log.info("task %s is ignored: its lock is held", self.request.id)
         self.backend.mark_as_revoked(
@@ -441,16 +445,16 @@ class OnceTask(_GuardedTask):
         client = client_of(self.app)
         check_usage(client._settings, self.once)
         attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect)
-        with self._calling(attempt):
+        with self._track_call(attempt):
             try:
                 return self._once_function.call(client, args, kwargs)
             except NoEffect as wrapper:
                 failure = wrapper.error
-            except _TRANSIENT as error:
+            except _TRANSIENT_ERRORS as error:
                 if error is attempt.task_error or not self._can_requeue(error):
                     raise
                 # This is safe after the body too: the next delivery finds the key done or in doubt.
-                self._go_back(error)
+                self._requeue(error)
         raise failure
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:

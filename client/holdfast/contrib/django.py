@@ -83,7 +83,9 @@ class LockedCommand(BaseCommand):
             ImproperlyConfigured: `lock` is not set.
         """
         if self.lock is None:
-            raise ImproperlyConfigured(f"{type(self).__module__} has no `lock`; set it or override lock_key")
+            raise ImproperlyConfigured(
+                f"{type(self).__module__} has no `lock`; set it or override lock_key"
+            )
         return self.lock
 
     def execute(self, *args: Any, **options: Any) -> Any:
@@ -153,13 +155,13 @@ class LockedCommand(BaseCommand):
 
     def _acquire(self, stack: ExitStack, key: str, options: dict[str, Any]) -> bool:
         """Hold `key` until `stack` is closed. Return False if the command is to be skipped."""
-        losing = _Losing()
+        interrupter = _LockLossInterrupter()
         lock = stack.enter_context(_connect()).lock(
             key,
             wait=self.lock_wait,
             ttl=self.lock_ttl,
             max_hold=self.lock_max_hold,
-            on_lost=losing.lost,
+            on_lost=interrupter.on_lost,
         )
         try:
             self.grant = stack.enter_context(lock)
@@ -169,22 +171,22 @@ class LockedCommand(BaseCommand):
         except holdfast.NotAcquired as error:
             # A scheduler would retry a failure until the done record has expired, and so repeat the work.
             if self.lock_when_held == "skip" or isinstance(error, holdfast.AlreadyDone):
-                self._say(f"skipped: {error}", options)
+                self._write_stderr(f"skipped: {error}", options)
                 return False
             raise CommandError(str(error), returncode=exit_codes.CONFLICT) from error
         except holdfast.HoldfastError as error:
-            is_wrong = isinstance(error, holdfast.Refused | holdfast.Unsuitable)
-            is_wrong &= not isinstance(error, holdfast.LimitReached)
-            code = exit_codes.USAGE if is_wrong else exit_codes.UNREACHABLE
+            is_usage_error = isinstance(error, holdfast.Refused | holdfast.Unsuitable)
+            is_usage_error &= not isinstance(error, holdfast.LimitReached)
+            code = exit_codes.USAGE if is_usage_error else exit_codes.UNREACHABLE
             raise CommandError(str(error), returncode=code) from error
         stack.callback(_warn_of_open_transactions, type(self).__module__)
-        stack.enter_context(losing.interrupts())
+        stack.enter_context(interrupter.interruptible())
         return True
 
-    def _say(self, sentence: str, options: dict[str, Any]) -> None:
+    def _write_stderr(self, message: str, options: dict[str, Any]) -> None:
         """Write to standard error, honouring the `stderr` option of `call_command`, which Django has not applied yet."""
         stderr = options.get("stderr")
-        (self.stderr if stderr is None else OutputWrapper(stderr)).write(sentence)
+        (self.stderr if stderr is None else OutputWrapper(stderr)).write(message)
 
 
 def _warn_of_open_transactions(command: str) -> None:
@@ -208,7 +210,7 @@ def _connect() -> holdfast.Client:
     return holdfast.connect_sync(address, **options)
 
 
-class _Losing:
+class _LockLossInterrupter:
     """An interrupter that stops the command's body when the lock is lost, but never code that runs after the body.
 
     `on_lost` runs on another thread and sends the signal while holding the mutex. The main thread takes that mutex at the
@@ -216,12 +218,12 @@ class _Losing:
     """
 
     def __init__(self) -> None:
-        self._gate = threading.Lock()
+        self._mutex = threading.Lock()
         self._is_running = False
         self._has_interrupted = False
 
-    def lost(self, grant: Grant) -> None:
-        with self._gate:
+    def on_lost(self, grant: Grant) -> None:
+        with self._mutex:
             if self._is_running:
                 self._has_interrupted = True
                 grant.mark_failed()  # the interrupt is suppressed before it reaches the lock
@@ -229,7 +231,7 @@ class _Losing:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     @contextmanager
-    def interrupts(self) -> Iterator[None]:
+    def interruptible(self) -> Iterator[None]:
         """Let a lost lock interrupt the block, and suppress that interrupt so that the lock raises `LockLost` instead."""
         # Python gives interrupts to the main thread; a command that runs elsewhere learns of the loss at its end.
         self._is_running = threading.current_thread() is threading.main_thread()
@@ -241,7 +243,7 @@ class _Losing:
             try:
                 yield
             finally:
-                with self._gate:
+                with self._mutex:
                     self._is_running = False
         except KeyboardInterrupt:
             if not self._has_interrupted:

@@ -26,7 +26,7 @@ __all__ = ["Leadership", "lead", "stop"]
 
 log: Final = logging.getLogger("holdfast")
 
-STAND_AGAIN_SECONDS: Final = 1.0
+CAMPAIGN_RETRY_SECONDS: Final = 1.0
 """Delay before campaigning again when the cluster is unreachable; the client has already retried for about 15 s."""
 AFTER_FAILURE_SECONDS: Final = 5.0
 """Delay before campaigning again after the work failed, which lets another process lead and limits log noise."""
@@ -112,7 +112,7 @@ async def lead(
             raise
         except HoldfastError as error:
             log.warning("could not campaign for leadership: %s", error)
-            seconds = STAND_AGAIN_SECONDS
+            seconds = CAMPAIGN_RETRY_SECONDS
         _raise_if_cancelled()
         if seconds:
             await pause(seconds)

@@ -78,13 +78,13 @@ def leader_lifespan(
                     await lead(client, key, work, leadership)
 
             leading = asyncio.create_task(campaign(), name="holdfast: leading")
-            leading.add_done_callback(_report)
+            leading.add_done_callback(_log_campaign_failure)
             stack.push_async_callback(stop, leading)
             yield {**(inner or {}), state: leadership}
 
     return leading_lifespan
 
 
-def _report(leading: asyncio.Task[None]) -> None:
+def _log_campaign_failure(leading: asyncio.Task[None]) -> None:
     if not leading.cancelled() and leading.exception() is not None:
         log.error("this process has stopped campaigning: %s", leading.exception())

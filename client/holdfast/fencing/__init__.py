@@ -71,9 +71,9 @@ class Stale(HoldfastError):
 
         self.add_note(
             "If there was no later holder, the locks have moved to another store, or their data was lost: see "
-"docs/guide/fencing.md, 'Another store under the same resource'. To continue above this fence, append "
-f"?fence_floor={highest} to the address of a SQL, Redis or memory store, or set `incarnation: "
-f"{(highest >> INCARNATION_BITS) + 1}` in cluster.yml."
+            "docs/guide/fencing.md, 'Another store under the same resource'. To continue above this fence, append "
+            f"?fence_floor={highest} to the address of a SQL, Redis or memory store, or set `incarnation: "
+            f"{(highest >> INCARNATION_BITS) + 1}` in cluster.yml."
         )
 
     def __reduce__(self) -> tuple[type[Stale], tuple[str, int, int]]:

@@ -18,7 +18,13 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
-from holdfast.fencing.statements import COLUMNS, Floors, rendered, returns_rows, unsupported
+from holdfast.fencing.statements import (
+    COLUMNS,
+    FenceTable,
+    render_statement,
+    returns_rows,
+    unsupported_database_error,
+)
 from holdfast.fencing.transactions import refuse_async, within_transaction
 
 if TYPE_CHECKING:
@@ -31,7 +37,9 @@ __all__ = ["DRIVERS", "Connection", "Cursor", "DbapiGuard", "Driver"]
 DRIVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "sqlite3": "sqlite"}
 """The SQL dialect of each supported DB-API driver, by module name."""
 
-_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)?", re.ASCII)
+_TABLE_NAME_PATTERN: Final = re.compile(
+    r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)?", re.ASCII
+)
 
 
 class Driver(Protocol):
@@ -49,8 +57,10 @@ class Cursor(Protocol):
 
     def execute(self, statement: Any, parameters: Any, /) -> object:
         """Execute a SQL statement."""
+
     def fetchall(self) -> list[Any]:
         """Return all rows of the last statement."""
+
     def close(self) -> object:
         """Close the cursor."""
 
@@ -84,8 +94,8 @@ class DbapiGuard:
     ) -> None:
         dialect = DRIVERS.get(driver.__name__)
         if dialect is None:
-            raise unsupported(driver.__name__)
-        if not _NAME.fullmatch(table):
+            raise unsupported_database_error(driver.__name__)
+        if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(f"a table name must be letters, digits and underscores, not {table!r}")
         self._dialect = dialect
         self._paramstyle = driver.paramstyle
@@ -134,11 +144,11 @@ class DbapiGuard:
         """
         return self._floors(connection).highest(key)
 
-    def _floors(self, connection: Connection) -> Floors:
+    def _floors(self, connection: Connection) -> FenceTable:
         refuse_async(connection)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
-            statement, parameters = rendered(
+            statement, parameters = render_statement(
                 template, values, table=self._table, paramstyle=self._paramstyle
             )
             cursor: Cursor
@@ -146,4 +156,4 @@ class DbapiGuard:
                 cursor.execute(statement, parameters)
                 return cursor.fetchall() if returns_rows(template) else ()
 
-        return Floors(self._dialect, execute)
+        return FenceTable(self._dialect, execute)

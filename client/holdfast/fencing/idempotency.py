@@ -49,7 +49,7 @@ def idempotency_key(payment: str | uuid.UUID, action: str, *, secret: bytes | No
         TypeError: The payment or the action is not text, for example a token.
         ValueError: The payment or the action is empty.
     """
-    name = _name(str(payment) if isinstance(payment, uuid.UUID) else payment, action)
+    name = _encode_hash_input(str(payment) if isinstance(payment, uuid.UUID) else payment, action)
     digest = hashlib.sha256(name) if secret is None else hmac.new(secret, name, hashlib.sha256)
     return f"holdfast-{digest.hexdigest()[:_DIGEST_CHARACTERS]}"
 
@@ -74,7 +74,7 @@ def idempotency_uuid(payment: str | uuid.UUID, action: str, *, secret: bytes | N
     return str(uuid.uuid5(NAMESPACE, idempotency_key(payment, action, secret=secret)))
 
 
-def _name(payment: str, action: str) -> bytes:
+def _encode_hash_input(payment: str, action: str) -> bytes:
     """Encode the action and the payment with length prefixes, so that ("a", "bc") and ("ab", "c") differ."""
     name = b""
     for part in (action, payment):

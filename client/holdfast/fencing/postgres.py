@@ -66,7 +66,7 @@ def fences_ddl(*, schema: str = "public", fences: str = "fences") -> str:
     Returns:
         A CREATE TABLE IF NOT EXISTS statement.
     """
-    return f"CREATE TABLE IF NOT EXISTS {_qualified(schema, fences)} {COLUMNS};\n"
+    return f"CREATE TABLE IF NOT EXISTS {_qualify_name(schema, fences)} {COLUMNS};\n"
 
 
 def trigger_ddl(table: str, *, key: str, schema: str = "public", fences: str = "fences") -> str:
@@ -85,11 +85,11 @@ def trigger_ddl(table: str, *, key: str, schema: str = "public", fences: str = "
     Raises:
         ValueError: The template has no column, or a name is too long for PostgreSQL.
     """
-    target, floors = _qualified(schema, table), _qualified(schema, fences)
-    check = _qualified(schema, f"holdfast_raise_{fences}")
-    function = _qualified(schema, f"holdfast_fence_{table}")
+    target, floors = _qualify_name(schema, table), _qualify_name(schema, fences)
+    check = _qualify_name(schema, f"holdfast_raise_{fences}")
+    function = _qualify_name(schema, f"holdfast_fence_{table}")
     new, old = _key_expression(key, "NEW"), _key_expression(key, "OLD")
-    return f"""{_check_function(check, floors)}
+    return f"""{_check_function_ddl(check, floors)}
 CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS $holdfast$
 BEGIN
   IF TG_OP = 'TRUNCATE' THEN
@@ -125,7 +125,7 @@ def drop_trigger_ddl(table: str, *, schema: str = "public") -> str:
     Returns:
         DROP TRIGGER statements. The functions stay, because other tables may use them.
     """
-    target = _qualified(schema, table)
+    target = _qualify_name(schema, table)
     return (
         f"DROP TRIGGER IF EXISTS {TRIGGER} ON {target};\n"
         f"DROP TRIGGER IF EXISTS {TRIGGER}_truncate ON {target};\n"
@@ -170,7 +170,7 @@ def stale_of(error: BaseException) -> Stale | None:
     return Stale(str(diagnosis.column_name or ""), presented, highest)
 
 
-def _check_function(check: str, floors: str) -> str:
+def _check_function_ddl(check: str, floors: str) -> str:
     # The key travels in the field for a column's name: unlike message and detail that one is not written to the server's log, and
     # a key may be personal data.
     return f"""CREATE OR REPLACE FUNCTION {check}(wanted text) RETURNS void LANGUAGE plpgsql AS $holdfast$
@@ -215,33 +215,33 @@ def _key_expression(template: str, row: str) -> str:
     columns = 0
     for literal, column, spec, conversion in string.Formatter().parse(template):
         if literal:
-            pieces.append("'" + _plain(literal).replace("'", "''") + "'")
+            pieces.append("'" + _require_safe_text(literal).replace("'", "''") + "'")
         if column is not None:
             if not column or spec or conversion:
                 raise ValueError(
                     f"a key template allows only plain {{column}} placeholders: {template!r}"
                 )
-            pieces.append(f"nullif({row}.{_quoted(column)}::text, '')")
+            pieces.append(f"nullif({row}.{_quote_identifier(column)}::text, '')")
             columns += 1
     if not columns:
         raise ValueError(f"a key template needs at least one column in braces: {template!r}")
     return "(" + " || ".join(pieces) + ")"
 
 
-def _qualified(schema: str, name: str) -> str:
+def _qualify_name(schema: str, name: str) -> str:
     """Quote a name with its schema, so that a temporary table of the same name cannot shadow it."""
-    return f"{_quoted(schema)}.{_quoted(name)}"
+    return f"{_quote_identifier(schema)}.{_quote_identifier(name)}"
 
 
-def _quoted(name: str) -> str:
+def _quote_identifier(name: str) -> str:
     if not 1 <= len(name.encode()) <= IDENTIFIER_BYTES_MAX:
         raise ValueError(
             f"a PostgreSQL name must have 1 to {IDENTIFIER_BYTES_MAX} bytes: {name!r} does not fit"
         )
-    return '"' + _plain(name).replace('"', '""') + '"'
+    return '"' + _require_safe_text(name).replace('"', '""') + '"'
 
 
-def _plain(text: str) -> str:
+def _require_safe_text(text: str) -> str:
     """Return `text` if it is safe to embed in the trigger's SQL, or raise `ValueError`.
 
     `$` would end the function body's quoting, a backslash starts an escape under old settings, and `%` is a driver

@@ -27,7 +27,12 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast import wire
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
-from holdfast.fencing.statements import DIALECTS, Floors, rendered, unsupported
+from holdfast.fencing.statements import (
+    DIALECTS,
+    FenceTable,
+    render_statement,
+    unsupported_database_error,
+)
 from holdfast.fencing.transactions import refuse_async, within_transaction
 
 if TYPE_CHECKING:
@@ -59,7 +64,7 @@ def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sql
         return sqlite.insert(table)
     if name == "postgresql":
         return postgresql.insert(table)
-    raise unsupported(name)
+    raise unsupported_database_error(name)
 
 
 def fences_table(metadata: MetaData, name: str = "fences") -> Table:
@@ -83,8 +88,8 @@ def fences_table(metadata: MetaData, name: str = "fences") -> Table:
 def _connection_of(given: Connection | Session) -> Connection:
     """Return the connection of an ORM session, or the argument itself if it is already a connection."""
     refuse_async(given)
-    lent = getattr(given, "connection", None)
-    return lent() if inspect.ismethod(lent) else given  # type: ignore[return-value]
+    accessor = getattr(given, "connection", None)
+    return accessor() if inspect.ismethod(accessor) else given  # type: ignore[return-value]
 
 
 class SqlGuard:
@@ -141,13 +146,13 @@ class SqlGuard:
         """
         return self._floors(_connection_of(connection)).highest(key)
 
-    def _floors(self, connection: Connection) -> Floors:
+    def _floors(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect
         if dialect.name not in DIALECTS:
-            raise unsupported(dialect.name)
+            raise unsupported_database_error(dialect.name)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
-            statement, parameters = rendered(
+            statement, parameters = render_statement(
                 template,
                 values,
                 table=dialect.identifier_preparer.format_table(self._table),
@@ -156,4 +161,4 @@ class SqlGuard:
             result = connection.exec_driver_sql(statement, parameters or None)
             return result.all() if result.returns_rows else ()
 
-        return Floors(dialect.name, execute)
+        return FenceTable(dialect.name, execute)

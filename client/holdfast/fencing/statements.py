@@ -25,11 +25,11 @@ __all__ = [
     "COLUMNS",
     "DIALECTS",
     "Execute",
-    "Floors",
+    "FenceTable",
     "Parameters",
-    "rendered",
+    "render_statement",
     "returns_rows",
-    "unsupported",
+    "unsupported_database_error",
 ]
 
 DIALECTS: Final = ("postgresql", "sqlite")
@@ -44,12 +44,12 @@ COLUMNS: Final = (
 )
 """The column definitions of the fence table, for CREATE TABLE."""
 
-_RAISE_ONE: Final = (
+_UPSERT_FENCE: Final = (
     "INSERT INTO {table} AS floors (key, fence) VALUES ({key}, {fence}) "
     "ON CONFLICT (key) DO UPDATE SET fence = excluded.fence WHERE floors.fence <= excluded.fence "
     "RETURNING fence"
 )
-_RAISE_TOGETHER: Final = (
+_UPSERT_FENCES: Final = (
     # INSERT is the first word, since it is what makes Python's driver begin the transaction.
     "INSERT INTO {table} AS floors (key, fence) WITH wanted(key) AS (VALUES {wanted}) "
     "SELECT key, {fence} FROM wanted WHERE NOT EXISTS "
@@ -57,13 +57,13 @@ _RAISE_TOGETHER: Final = (
     "ON CONFLICT (key) DO UPDATE SET fence = excluded.fence WHERE floors.fence <= excluded.fence "
     "RETURNING fence"
 )
-_HIGHEST: Final = "SELECT fence FROM {table} WHERE key = {key}"
+_SELECT_FENCE: Final = "SELECT fence FROM {table} WHERE key = {key}"
 _SAVEPOINT: Final = "SAVEPOINT holdfast_floors"
-_UNDO: Final = "ROLLBACK TO SAVEPOINT holdfast_floors"
-_RELEASE: Final = "RELEASE SAVEPOINT holdfast_floors"
+_ROLLBACK_TO_SAVEPOINT: Final = "ROLLBACK TO SAVEPOINT holdfast_floors"
+_RELEASE_SAVEPOINT: Final = "RELEASE SAVEPOINT holdfast_floors"
 
 
-def unsupported(database: str) -> NotImplementedError:
+def unsupported_database_error(database: str) -> NotImplementedError:
     """Build the error for a database that the fence guard does not support."""
     return NotImplementedError(
         f"the fence guard runs on {' and '.join(DIALECTS)}, not on {database}"
@@ -71,7 +71,7 @@ def unsupported(database: str) -> NotImplementedError:
 
 
 @dataclass(frozen=True, slots=True)
-class Floors:
+class FenceTable:
     """An accessor for the table that stores the highest fence (the floor) of each key."""
 
     dialect: str
@@ -80,22 +80,22 @@ class Floors:
     def raise_all(self, keys: Sequence[str], fence: int) -> None:
         """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
         if len(keys) == 1:
-            self._raise_one(keys[0], fence)
+            self._raise_one_floor(keys[0], fence)
         elif self.dialect == "sqlite":
-            self._raise_together(keys, fence)
+            self._raise_floors_at_once(keys, fence)
         else:
-            self._raise_in_savepoint(keys, fence)
+            self._raise_floors_in_savepoint(keys, fence)
 
     def highest(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, or None for an unknown key."""
-        rows = self.execute(_HIGHEST, {"key": key})
+        rows = self.execute(_SELECT_FENCE, {"key": key})
         return int(rows[0][0]) if rows else None
 
-    def _raise_one(self, key: str, fence: int) -> None:
-        if not self.execute(_RAISE_ONE, {"key": key, "fence": fence}):
+    def _raise_one_floor(self, key: str, fence: int) -> None:
+        if not self.execute(_UPSERT_FENCE, {"key": key, "fence": fence}):
             raise Stale(key, fence, self.highest(key) or fence)
 
-    def _raise_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
+    def _raise_floors_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
         """Update the fences of several keys atomically, inside a PostgreSQL savepoint.
 
         A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. Any other error
@@ -104,18 +104,18 @@ class Floors:
         self.execute(_SAVEPOINT, {})
         try:
             for key in keys:
-                self._raise_one(key, fence)
+                self._raise_one_floor(key, fence)
         except Stale:
-            self.execute(_UNDO, {})
-            self.execute(_RELEASE, {})
+            self.execute(_ROLLBACK_TO_SAVEPOINT, {})
+            self.execute(_RELEASE_SAVEPOINT, {})
             raise
-        self.execute(_RELEASE, {})
+        self.execute(_RELEASE_SAVEPOINT, {})
 
-    def _raise_together(self, keys: Sequence[str], fence: int) -> None:
+    def _raise_floors_at_once(self, keys: Sequence[str], fence: int) -> None:
         """Update the fences of several keys in one SQLite statement, which is atomic because SQLite has a single writer."""
         names = {f"key_{number}": key for number, key in enumerate(keys)}
         wanted = ", ".join(f"({{{name}}})" for name in names)
-        template = _RAISE_TOGETHER.replace("{wanted}", wanted)
+        template = _UPSERT_FENCES.replace("{wanted}", wanted)
         moved = self.execute(template, {**names, "fence": fence})
         if not moved:
             floors = ((key, self.highest(key) or 0) for key in keys)
@@ -128,7 +128,7 @@ def returns_rows(template: str) -> bool:
     return template.startswith("SELECT") or "RETURNING" in template
 
 
-def rendered(
+def render_statement(
     template: str, values: Mapping[str, object], *, table: str, paramstyle: str
 ) -> tuple[str, Parameters]:
     """Return `template` in one of the parameter styles of PEP 249, and its values in the shape that the style wants.
@@ -146,14 +146,14 @@ def rendered(
             pieces.append(table)
         elif name is not None:
             order.append(name)
-            pieces.append(_mark(paramstyle, name, len(order)))
+            pieces.append(_placeholder(paramstyle, name, len(order)))
     if paramstyle in ("named", "pyformat"):
         return "".join(pieces), {name: values[name] for name in order}
     return "".join(pieces), tuple(values[name] for name in order)
 
 
-def _mark(paramstyle: str, name: str, number: int) -> str:
-    marks = {
+def _placeholder(paramstyle: str, name: str, number: int) -> str:
+    placeholders = {
         "qmark": "?",
         "format": "%s",
         "numeric": f":{number}",
@@ -161,6 +161,6 @@ def _mark(paramstyle: str, name: str, number: int) -> str:
         "named": f":{name}",
         "pyformat": f"%({name})s",
     }
-    if paramstyle not in marks:
+    if paramstyle not in placeholders:
         raise NotImplementedError(f"parameter style {paramstyle!r} is not defined by PEP 249")
-    return marks[paramstyle]
+    return placeholders[paramstyle]

@@ -36,13 +36,13 @@ def within_transaction(*connections: object) -> Iterator[None]:
     yield
     for each in connections:
         if getattr(each, "in_transaction", True) is False:  # sqlite3: cases not detectable earlier
-            raise _unprotected()
+            raise _autocommit_error()
 
 
 def refuse_autocommit(connection: object) -> None:
     """Raise `RuntimeError` if a DB-API connection is in autocommit mode."""
     if is_autocommitting(connection):
-        raise _unprotected()
+        raise _autocommit_error()
 
 
 def refuse_async(connection: object) -> None:
@@ -56,8 +56,8 @@ def refuse_async(connection: object) -> None:
 
 def is_autocommitting(connection: object) -> bool:
     """Return whether the connection currently commits each statement separately."""
-    if callable(ask := getattr(connection, "get_autocommit", None)):
-        return bool(ask())  # Django: its attribute is valid only after first use
+    if callable(get_autocommit := getattr(connection, "get_autocommit", None)):
+        return bool(get_autocommit())  # Django: its attribute is valid only after first use
     autocommit = getattr(connection, "autocommit", None)
     if hasattr(connection, "in_transaction"):  # sqlite3
         if connection.in_transaction:
@@ -72,7 +72,7 @@ def is_autocommitting(connection: object) -> bool:
     return status is None or int(status) not in _IN_TRANSACTION
 
 
-def _unprotected() -> RuntimeError:
+def _autocommit_error() -> RuntimeError:
     return RuntimeError(
         "the connection commits every statement by itself, so the fence check would not protect the write: "
         "begin a transaction first"

@@ -1,4 +1,4 @@
-"""Range checks for `timing`, `snapshots`, `limits` and `format_level_max` in cluster.yml.
+"""Range checks for `validate_timing`, `validate_snapshots`, `validate_limits` and `format_level_max` in cluster.yml.
 
 The lock table's `Limits` validates its own constraints; this module adds those of Raft and of the clients.
 """
@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST, LOWEST
-from holdfast_coordinator.config import values as config_values
-from holdfast_coordinator.config.file import SnapshotsFile, TimingFile
+from holdfast_coordinator.config import values
+from holdfast_coordinator.config.file import SnapshotsSection, TimingSection
 from holdfast_coordinator.config.types import (
     ConfigError,
     HttpLimits,
-    Snapshots,
+    SnapshotThresholds,
     Timing,
     did_you_mean,
 )
@@ -37,42 +37,42 @@ HEARTBEAT_MS_MIN: Final = 10
 TIMING_MS_MAX: Final = 60_000
 
 SNAPSHOTS_MAX: Final = 1_000_000
-"""Upper bound of each `snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
+"""Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
 
 
-def timing(path: Path, written: TimingFile) -> Timing:
+def validate_timing(path: Path, raw: TimingSection) -> Timing:
     """Validate the heartbeat interval and the election timeouts, or raise `ConfigError`."""
-    for name in TimingFile.__struct_fields__:
-        value = getattr(written, name)
+    for name in TimingSection.__struct_fields__:
+        value = getattr(raw, name)
         if not HEARTBEAT_MS_MIN <= value <= TIMING_MS_MAX:
             detail = f"{value} is outside {HEARTBEAT_MS_MIN} to {TIMING_MS_MAX} ms"
             raise ConfigError(path, f"$.timing.{name}", detail)
-    if written.election_ms_min <= ELECTION_PER_HEARTBEAT_MIN * written.heartbeat_ms:
+    if raw.election_ms_min <= ELECTION_PER_HEARTBEAT_MIN * raw.heartbeat_ms:
         detail = (
-            f"{written.election_ms_min} is not more than {ELECTION_PER_HEARTBEAT_MIN} heartbeats of "
-            f"{written.heartbeat_ms} ms; raise it, or one lost heartbeat would start an election"
+            f"{raw.election_ms_min} is not more than {ELECTION_PER_HEARTBEAT_MIN} heartbeats of "
+            f"{raw.heartbeat_ms} ms; raise it, or one lost heartbeat would start an election"
         )
         raise ConfigError(path, "$.timing.election_ms_min", detail)
-    if written.election_ms_max <= written.election_ms_min:
+    if raw.election_ms_max <= raw.election_ms_min:
         detail = (
-            f"{written.election_ms_max} is not more than election_ms_min ({written.election_ms_min}); "
+            f"{raw.election_ms_max} is not more than election_ms_min ({raw.election_ms_min}); "
             "raise it, because equal election timeouts split every vote"
         )
         raise ConfigError(path, "$.timing.election_ms_max", detail)
-    return Timing(written.heartbeat_ms, written.election_ms_min, written.election_ms_max)
+    return Timing(raw.heartbeat_ms, raw.election_ms_min, raw.election_ms_max)
 
 
-def snapshots(path: Path, written: SnapshotsFile) -> Snapshots:
-    """Validate the `snapshots` section, or raise `ConfigError`."""
-    for name in SnapshotsFile.__struct_fields__:
-        value = getattr(written, name)
+def validate_snapshots(path: Path, raw: SnapshotsSection) -> SnapshotThresholds:
+    """Validate the `validate_snapshots` section, or raise `ConfigError`."""
+    for name in SnapshotsSection.__struct_fields__:
+        value = getattr(raw, name)
         if not 1 <= value <= SNAPSHOTS_MAX:
             detail = f"{value} is outside 1 to {SNAPSHOTS_MAX}"
             raise ConfigError(path, f"$.snapshots.{name}", detail)
-    return Snapshots(written.after_entries, written.after_mib, written.keep_entries)
+    return SnapshotThresholds(raw.after_entries, raw.after_mib, raw.keep_entries)
 
 
-def format_level(path: Path, value: int) -> int:
+def validate_format_level(path: Path, value: int) -> int:
     """Return the format level if this version supports it, or raise `ConfigError`."""
     if not LOWEST <= value <= HIGHEST:
         detail = f"{value} is outside {LOWEST} to {HIGHEST}, the format levels that this version supports"
@@ -80,12 +80,12 @@ def format_level(path: Path, value: int) -> int:
     return value
 
 
-def limits(path: Path, written: dict[str, Any]) -> tuple[Limits, HttpLimits]:
-    """Validate the `limits` section and split it into lock table limits and HTTP limits."""
+def validate_limits(path: Path, raw: dict[str, Any]) -> tuple[Limits, HttpLimits]:
+    """Validate the `validate_limits` section and split it into lock table limits and HTTP limits."""
     # Only the integer fields: quotas have their own section.
     machine_names = [f.name for f in dataclasses.fields(Limits) if type(f.default) is int]
     http_names = [f.name for f in dataclasses.fields(HttpLimits)]
-    for name, value in written.items():
+    for name, value in raw.items():
         where = f"$.limits.{name}"
         if name not in machine_names and name not in http_names:
             hint = did_you_mean(name, machine_names + http_names)
@@ -94,13 +94,13 @@ def limits(path: Path, written: dict[str, Any]) -> tuple[Limits, HttpLimits]:
             raise ConfigError(
                 path,
                 where,
-                f"{config_values.shown(where, value)} is not a whole number"
-                + config_values.advice(where, value),
+                f"{values.format_value(where, value)} is not a whole number"
+                + values.integer_hint(where, value),
             )
         if not 1 <= value <= wire.INTEGER_MAX:
             raise ConfigError(path, where, f"{value} is outside 1 to {wire.INTEGER_MAX}")
-    machine = {name: value for name, value in written.items() if name in machine_names}
-    http = {name: value for name, value in written.items() if name in http_names}
+    machine = {name: value for name, value in raw.items() if name in machine_names}
+    http = {name: value for name, value in raw.items() if name in http_names}
     try:
         table = dataclasses.replace(Limits(), **machine)
     except ValueError as error:

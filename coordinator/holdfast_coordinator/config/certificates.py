@@ -22,7 +22,7 @@ from holdfast.reading.pem_files import reason_of as reason_of  # for `server_cer
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-FLIGHTS_MAX: Final = 4
+HANDSHAKE_ROUNDS_MAX: Final = 4
 """Rounds needed to finish a TLS 1.3 handshake: client hello, server hello, client certificate, and one spare."""
 
 _EXPIRED, _NOT_YET_VALID = 10, 9
@@ -87,10 +87,10 @@ def load(files: CertificateFiles, node: str) -> Contexts:
     texts = {name: read_pem(name, getattr(files, name)) for name in ("ca", "certificate")}
     read_key(files.key)
     contexts = Contexts(
-        _context(ssl.PROTOCOL_TLS_SERVER, files, texts),
-        _context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
+        _build_context(ssl.PROTOCOL_TLS_SERVER, files, texts),
+        _build_context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
     )
-    names = _try_out(contexts, files)
+    names = _verify_own_certificate(contexts, files)
     if node.lower() not in names:
         held = ", ".join(sorted(names)) or "none"
         detail = (
@@ -118,7 +118,7 @@ def why_refused(error: ssl.SSLCertVerificationError) -> str:
     return "certificate refused"
 
 
-def warnings(files: CertificateFiles) -> list[str]:
+def certificate_warnings(files: CertificateFiles) -> list[str]:
     """Return warnings about key permissions and strict verification, for files that loaded successfully."""
     authorities = [read_pem("ca", files.ca)]
     return key_warnings(files.key) + strict_warnings(files.certificate, files.key, authorities)
@@ -135,10 +135,10 @@ def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) ->
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
     for text in authorities:
         dialer.load_verify_locations(cadata=text)
-    if _refusal(dialer, acceptor) is not None:
+    if _verification_error(dialer, acceptor) is not None:
         return []  # signed by another CA
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
-    reason = _refusal(dialer, acceptor)
+    reason = _verification_error(dialer, acceptor)
     if reason is None:
         return []
     return [
@@ -147,7 +147,7 @@ def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) ->
     ]
 
 
-def _refusal(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
+def _verification_error(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
     """Return why the TLS client rejects the server's certificate, or None if the handshake succeeds."""
     try:
         shake_hands(dialer, acceptor)
@@ -173,28 +173,28 @@ class Reread(Generic[T]):
     If the new files are unusable, the previous contexts stay in use and the error is logged once.
     """
 
-    def __init__(self, paths: Sequence[Path], load: Callable[[], T], whose: str) -> None:
+    def __init__(self, paths: Sequence[Path], load: Callable[[], T], owner: str) -> None:
         """Load the contexts, or raise `CertificateError`; the last argument names their owner in log messages."""
         self._paths = tuple(paths)
         self._load = load
-        self._whose = whose
-        self._stamp = _stamp(self._paths)
-        self._made = load()
+        self._owner = owner
+        self._versions = _file_versions(self._paths)
+        self._contexts = load()
 
     def contexts(self) -> T:
         """Return the TLS contexts, reloading them if `stat` shows that a file has changed."""
-        stamp = _stamp(self._paths)
-        if stamp != self._stamp:
+        versions = _file_versions(self._paths)
+        if versions != self._versions:
             # Record the versions before reading: if the files change in between, the next connection reloads them.
-            self._stamp = stamp
+            self._versions = versions
             try:
-                self._made = self._load()
+                self._contexts = self._load()
             except CertificateError as error:
                 # No traceback: the message is for an operator.
-                log.error("%s; %s keeps its former certificate", error, self._whose)  # noqa: TRY400
+                log.error("%s; %s keeps its former certificate", error, self._owner)  # noqa: TRY400
             else:
-                log.warning("%s has read its new certificate", self._whose)
-        return self._made
+                log.warning("%s has read its new certificate", self._owner)
+        return self._contexts
 
 
 class Certificates(Reread[Contexts]):
@@ -206,12 +206,12 @@ class Certificates(Reread[Contexts]):
         super().__init__(paths, lambda: load(files, node), f"node {node}")
 
 
-def _stamp(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
+def _file_versions(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
     """Return the modification time, size and inode of each file, to detect changes."""
-    return tuple(_stamp_of(path) for path in paths)
+    return tuple(_file_version(path) for path in paths)
 
 
-def _stamp_of(path: Path) -> tuple[int, int, int] | None:
+def _file_version(path: Path) -> tuple[int, int, int] | None:
     try:
         found = path.stat()
     except OSError:
@@ -237,7 +237,7 @@ def read_key(path: Path) -> None:
         raise CertificateError("key", path, detail)
 
 
-def _context(protocol: int, files: CertificateFiles, texts: dict[str, str]) -> ssl.SSLContext:
+def _build_context(protocol: int, files: CertificateFiles, texts: dict[str, str]) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # Node names are not host names (they may contain `_`, or look like an address), and wildcards must not match. Instead, both
@@ -279,13 +279,13 @@ def shake_hands(
     to_acceptor, to_dialer = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialer = dialer_context.wrap_bio(to_dialer, to_acceptor)
     acceptor = acceptor_context.wrap_bio(to_acceptor, to_dialer, server_side=True)
-    for end in (dialer, acceptor) * FLIGHTS_MAX:
+    for end in (dialer, acceptor) * HANDSHAKE_ROUNDS_MAX:
         with contextlib.suppress(ssl.SSLWantReadError):
             end.do_handshake()
     return dialer, acceptor
 
 
-def _try_out(contexts: Contexts, files: CertificateFiles) -> frozenset[str]:
+def _verify_own_certificate(contexts: Contexts, files: CertificateFiles) -> frozenset[str]:
     """Verify the node's certificate in a handshake with itself and return its DNS names."""
     try:
         _, acceptor = shake_hands(contexts.dialer, contexts.acceptor)

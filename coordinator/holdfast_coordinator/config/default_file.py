@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from pathlib import Path
 
-_DATA_DIR: Final = "data_dir: ./data"
+_DATA_DIR_LINE: Final = "data_dir: ./data"
 """The `data_dir` line of the default configuration file."""
 
 
 def write(path: Path) -> None:
     """Write the default configuration to a new file; raise `FileExistsError` if `path` exists."""
     with path.open("x", encoding="utf-8") as file:
-        file.write(_text())
+        file.write(_read_default_config())
 
 
 def kept_with_data(folder: Path) -> Path:
@@ -27,13 +27,13 @@ def kept_with_data(folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cluster.yml"
     if not path.exists():
-        text = _text()
-        assert _DATA_DIR in text  # noqa: S101 - our own file
-        path.write_text(text.replace(_DATA_DIR, "data_dir: ."), encoding="utf-8")
+        text = _read_default_config()
+        assert _DATA_DIR_LINE in text  # noqa: S101 - our own file
+        path.write_text(text.replace(_DATA_DIR_LINE, "data_dir: ."), encoding="utf-8")
     return path
 
 
-def _text() -> str:
+def _read_default_config() -> str:
     return (
         resources.files("holdfast_coordinator").joinpath("cluster.yml").read_text(encoding="utf-8")
     )

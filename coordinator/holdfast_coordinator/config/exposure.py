@@ -20,18 +20,20 @@ INSECURE: Final = "whoever reaches these addresses may do everything"
 """The exact phrase that the `insecure` setting requires, so that it cannot be enabled by accident."""
 
 
-def is_insecure(path: Path, written: str | None) -> bool:
+def is_insecure(path: Path, phrase: str | None) -> bool:
     """Return whether `insecure` is set; raise `ConfigError` if its value is not the required phrase."""
-    if written is not None and written != INSECURE:
-        raise ConfigError(path, "$.insecure", f"must be omitted or set to exactly this phrase: {INSECURE}")
-    return written is not None
+    if phrase is not None and phrase != INSECURE:
+        raise ConfigError(
+            path, "$.insecure", f"must be omitted or set to exactly this phrase: {INSECURE}"
+        )
+    return phrase is not None
 
 
 def require_loopback(
     path: Path, nodes: tuple[NodeConfig, ...], *, secret: bool, access: bool
 ) -> None:
     """Raise `ConfigError` if a non-loopback address is not protected by a secret and access rules."""
-    unless = f'or, to run unprotected, write insecure: "{INSECURE}"'
+    alternative = f'or, to run unprotected, write insecure: "{INSECURE}"'
     for number, node in enumerate(nodes):
         for kind, address in (("http", node.http), ("raft", node.raft), ("redis", node.redis)):
             if address is None:
@@ -41,15 +43,17 @@ def require_loopback(
             if not address.is_loopback and not secret:
                 detail = (
                     f"{reachable}, so the cluster needs a secret: set secret_file (or secret) in this file, or "
-                    f"{ENV_SECRET_FILE} (or {ENV_SECRET}) in the environment; {unless}"
+                    f"{ENV_SECRET_FILE} (or {ENV_SECRET}) in the environment; {alternative}"
                 )
                 raise ConfigError(path, where, detail)
             if kind != "raft" and not address.is_loopback and not access:
-                detail = f"{reachable}, so list the allowed clients under access; {unless}"
+                detail = f"{reachable}, so list the allowed clients under access; {alternative}"
                 raise ConfigError(path, where, detail)
 
 
-def warnings(nodes: Sequence[NodeConfig], *, insecure: bool, tls: bool, access: bool) -> list[str]:
+def security_warnings(
+    nodes: Sequence[NodeConfig], *, insecure: bool, tls: bool, access: bool
+) -> list[str]:
     """Return warnings about insecure mode and about credentials sent without TLS."""
     reachable = not all(node.http.is_loopback for node in nodes)
     found = []
@@ -58,6 +62,6 @@ def warnings(nodes: Sequence[NodeConfig], *, insecure: bool, tls: bool, access: 
     if reachable and access and not tls:
         found.append(
             "bearer tokens and lock keys are sent unencrypted: set http_tls, unless a proxy or the network encrypts "
-"them"
+            "them"
         )
     return found

@@ -13,9 +13,7 @@ import yaml
 
 from holdfast.reading import small_files, spelling, text_encoding
 from holdfast.reading.text_encoding import NotText
-from holdfast_coordinator.config import setting_paths as config_walk
-from holdfast_coordinator.config import values as config_values
-from holdfast_coordinator.config import yaml_errors
+from holdfast_coordinator.config import setting_paths, values, yaml_errors
 from holdfast_coordinator.config.types import ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -30,7 +28,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 _MSGSPEC_PATH = re.compile(r"^(?P<what>.*?)(?: - at `(?P<path>[^`]*)`)?$", re.DOTALL)
 _UNKNOWN_FIELD = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"^Object missing required field `(?P<name>.*)`$", re.DOTALL)
-_FORMS: Final = {
+_TYPE_ERROR_HINTS: Final = {
     "Expected `object": "; put its settings below it, one per line, as name: value",
     "Expected `array": "; it is a list: each entry begins with a hyphen and a space",
     "Expected `bool": "; write true or false, without quotation marks",
@@ -38,37 +36,42 @@ _FORMS: Final = {
 """Correction hints for type errors, keyed by the prefix of msgspec's error message."""
 
 
-class NodeFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class NodeSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of one entry of `nodes` in cluster.yml."""
+
     name: str
     http: str
     raft: str
     redis: str | None = None
 
 
-class TimingFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class TimingSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of the `timing` section of cluster.yml."""
+
     heartbeat_ms: int = 100
     election_ms_min: int = 400
     election_ms_max: int = 800
 
 
-class TlsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class RaftTlsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of the `raft_tls` section of cluster.yml."""
+
     ca: str
     certificate: str
     key: str
 
 
-class SnapshotsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class SnapshotsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of the `snapshots` section of cluster.yml."""
+
     after_entries: int = 100_000
     after_mib: int = 64
     keep_entries: int = 10_000
 
 
-class QuotaFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class QuotaSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of one entry of `quotas` in cluster.yml."""
+
     name: str | None = None
     prefix: str | None = None
     owner: str | None = None
@@ -78,7 +81,7 @@ class QuotaFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     acquires_per_second: int | None = None
 
 
-def read(path: Path) -> str:
+def read_config_text(path: Path) -> str:
     """Read and decode the configuration file, or raise `ConfigError`."""
     try:
         data = small_files.read_bytes(path, FILE_BYTES_MAX)
@@ -95,42 +98,46 @@ def read(path: Path) -> str:
         raise ConfigError(path, "", str(error)) from None
 
 
-def converted(path: Path, text: str, kind: type[T]) -> T:
+def parse_config(path: Path, text: str, kind: type[T]) -> T:
     """Parse YAML text into the struct type `kind`, or raise `ConfigError`."""
-    raw = _parsed(path, text)
+    raw = _parse_yaml(path, text)
     try:
-        return msgspec.convert(config_values.settled(raw, kind, "$"), kind, strict=True)
-    except config_values.Unclear as error:
+        return msgspec.convert(values.normalize_value(raw, kind, "$"), kind, strict=True)
+    except values.InvalidSettingValue as error:
         raise ConfigError(path, error.where, str(error)) from None
     except msgspec.ValidationError as error:
         match = _MSGSPEC_PATH.match(str(error))
-        what, where = (match["what"], match["path"] or "$") if match else (str(error), "$")
+        message, where = (match["what"], match["path"] or "$") if match else (str(error), "$")
     except RecursionError:
         raise ConfigError(path, "$", "is nested too deeply") from None
-    unknown = _UNKNOWN_FIELD.match(what)
+    unknown = _UNKNOWN_FIELD.match(message)
     if unknown:
-        names = config_walk.names_at(kind, where)
+        names = setting_paths.setting_names_at(kind, where)
         name, colon, _ = unknown["name"].partition(":")
         if colon and name in names:  # what follows may be a secret
             raise ConfigError(path, f"{where}.{name}", "needs a space after its colon")
         hint = did_you_mean(unknown["name"], names)
         raise ConfigError(path, f"{where}.{unknown['name']}", f"there is no such setting{hint}")
-    missing = _MISSING_FIELD.match(what)
+    missing = _MISSING_FIELD.match(message)
     if missing:
         raise ConfigError(path, f"{where}.{missing['name']}", "is required but missing")
-    form = next((form for begins, form in _FORMS.items() if what.startswith(begins)), "")
-    shown = config_values.shown(where, _value_at(raw, where))
-    raise ConfigError(path, where, f"{what}: {shown}{form}")
+    form = next(
+        (form for begins, form in _TYPE_ERROR_HINTS.items() if message.startswith(begins)), ""
+    )
+    shown = values.format_value(where, _value_at(raw, where))
+    raise ConfigError(path, where, f"{message}: {shown}{form}")
 
 
-class _Loader(yaml.SafeLoader):
+class _StrictYamlLoader(yaml.SafeLoader):
     """A safe YAML loader that rejects duplicate keys and marks ambiguous integers such as `010`.
 
     By default PyYAML keeps the last of two equal keys, which would silently drop settings.
     """
 
 
-def _unique_mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Hashable, Any]:
+def _construct_unique_mapping(
+    loader: _StrictYamlLoader, node: yaml.MappingNode
+) -> dict[Hashable, Any]:
     seen: set[Hashable] = set()
     for key_node, _ in node.value:
         if not isinstance(key_node, yaml.ScalarNode) or key_node.tag == "tag:yaml.org,2002:merge":
@@ -143,51 +150,59 @@ def _unique_mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Hashable, A
     return loader.construct_mapping(node, deep=True)
 
 
-def _whole_number(loader: _Loader, node: yaml.ScalarNode) -> int | config_values.Ambiguous:
-    return config_values.whole_number(node.value, loader.construct_yaml_int(node))
+def _construct_integer(
+    loader: _StrictYamlLoader, node: yaml.ScalarNode
+) -> int | values.AmbiguousInteger:
+    return values.mark_ambiguous_integer(node.value, loader.construct_yaml_int(node))
 
 
-_Loader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _unique_mapping)
-_Loader.add_constructor("tag:yaml.org,2002:int", _whole_number)
+_StrictYamlLoader.add_constructor(
+    yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping
+)
+_StrictYamlLoader.add_constructor("tag:yaml.org,2002:int", _construct_integer)
 
 
-def _parsed(path: Path, text: str) -> Any:
+def _parse_yaml(path: Path, text: str) -> Any:
     try:
-        raw = yaml.load(text, Loader=_Loader)  # noqa: S506 - a SafeLoader  # nosec B506
+        raw = yaml.load(text, Loader=_StrictYamlLoader)  # noqa: S506 - a SafeLoader  # nosec B506
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
-        _refuse_unseen(path, text, None if mark is None else mark.line)
-        line, column, detail = yaml_errors.described(error, text)
+        _reject_invisible_characters(path, text, None if mark is None else mark.line)
+        line, column, detail = yaml_errors.describe_yaml_error(error, text)
         raise ConfigError(path, column, f"is not valid YAML: {detail}", line) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        _refuse_unseen(path, text, None)
+        _reject_invisible_characters(path, text, None)
         detail = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise ConfigError(path, "", f"is not valid YAML: {detail}") from None
     if raw is None:
-        raise ConfigError(path, "", "is empty; `holdfast config init` writes an example configuration")
+        raise ConfigError(
+            path, "", "is empty; `holdfast config init` writes an example configuration"
+        )
     return raw
 
 
-def _refuse_unseen(path: Path, text: str, last: int | None) -> None:
+def _reject_invisible_characters(path: Path, text: str, last_line: int | None) -> None:
     """Raise `ConfigError` for a tab or an invisible character, the usual cause when valid-looking YAML fails.
 
     `last_line` is the zero-based line at which the parser stopped.
     """
-    for number, line in enumerate(text.splitlines()[: None if last is None else last + 1], 1):
-        written = line.partition("#")[0]
-        tab = written[: len(written) - len(written.lstrip())].find("\t")
+    for number, line in enumerate(
+        text.splitlines()[: None if last_line is None else last_line + 1], 1
+    ):
+        content = line.partition("#")[0]
+        tab = content[: len(content) - len(content.lstrip())].find("\t")
         if tab >= 0:
             raise ConfigError(
                 path, f"column {tab + 1}", "has a tab; YAML is indented with spaces", number
             )
-        unseen = spelling.hidden(written.replace("\t", " "))
-        if unseen is not None and unseen[0] != "\0":
-            detail = f"has {spelling.described(unseen[0])}; type an ordinary space, or delete it"
-            raise ConfigError(path, f"column {unseen.start() + 1}", detail, number)
+        invisible = spelling.hidden(content.replace("\t", " "))
+        if invisible is not None and invisible[0] != "\0":
+            detail = f"has {spelling.described(invisible[0])}; type an ordinary space, or delete it"
+            raise ConfigError(path, f"column {invisible.start() + 1}", detail, number)
 
 
 def _value_at(raw: Any, where: str) -> Any:
-    for name, index in config_walk.STEP.findall(where):
+    for name, index in setting_paths.PATH_SEGMENT.findall(where):
         try:
             raw = raw[name] if name else raw[int(index)]
         except (KeyError, IndexError, TypeError):

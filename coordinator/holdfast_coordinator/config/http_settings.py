@@ -28,8 +28,9 @@ class HttpSettingError(ValueError):
         self.name = name
 
 
-class HttpTlsFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class HttpTlsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of the `http_tls` section of cluster.yml."""
+
     certificate: str
     key: str
     ca: str | None = None
@@ -41,31 +42,31 @@ class HttpTls:
     """The validated HTTPS settings; relative paths start at `directory`, which contains cluster.yml."""
 
     directory: Path
-    written: HttpTlsFile
+    section: HttpTlsSection
 
     def of(self, node: str) -> ServerFiles:
         """Return the HTTPS certificate paths of `node`."""
-        written = self.written
-        certificate, key = (self._path(name, node) for name in (written.certificate, written.key))
-        ca = None if written.ca is None else self._path(written.ca, node)
-        return ServerFiles(certificate, key, ca, written.require_client_certificate)
+        section = self.section
+        certificate, key = (self._path(name, node) for name in (section.certificate, section.key))
+        ca = None if section.ca is None else self._path(section.ca, node)
+        return ServerFiles(certificate, key, ca, section.require_client_certificate)
 
     def _path(self, name: str, node: str) -> Path:
         return self.directory / name.replace(NODE_PLACEHOLDER, node)
 
 
-def tls(directory: Path, written: HttpTlsFile) -> HttpTls:
+def validate_http_tls(directory: Path, section: HttpTlsSection) -> HttpTls:
     """Validate the `http_tls` section and expand its paths, or raise `HttpSettingError`."""
     files: dict[str, str | None] = {}
     for name in ("certificate", "key", "ca"):
-        value: str | None = getattr(written, name)
+        value: str | None = getattr(section, name)
         if value is not None and (not value or "\0" in value):
             raise HttpSettingError(name, f"{value!r} is not a file name")
         try:
             files[name] = None if value is None else str(small_files.path_of(value))
         except ValueError as error:
             raise HttpSettingError(name, str(error)) from None
-    if written.require_client_certificate and written.ca is None:
+    if section.require_client_certificate and section.ca is None:
         detail = "needs ca, the file of the CA that signs client certificates"
         raise HttpSettingError("require_client_certificate", detail)
-    return HttpTls(directory, msgspec.structs.replace(written, **files))
+    return HttpTls(directory, msgspec.structs.replace(section, **files))

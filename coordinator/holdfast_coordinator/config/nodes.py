@@ -8,20 +8,20 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.config import values as config_values
+from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     Address,
     ConfigError,
     NodeConfig,
     check_name,
     ip_address,
-    survives,
+    tolerated_failures,
 )
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from holdfast_coordinator.config.file import NodeFile
+    from holdfast_coordinator.config.file import NodeSection
 
 NODES_MAX: Final = 9
 """Maximum cluster size. Nine nodes tolerate four failures; more only slow down replication."""
@@ -52,20 +52,24 @@ def parse_address(text: str) -> Address:
     return Address(host, port)
 
 
-def checked(path: Path, written: list[NodeFile], data_dir: Path) -> tuple[NodeConfig, ...]:
+def validate_nodes(
+    path: Path, sections: list[NodeSection], data_dir: Path
+) -> tuple[NodeConfig, ...]:
     """Validate the names and addresses of all nodes, or raise `ConfigError`."""
-    if not written:
+    if not sections:
         raise ConfigError(
             path,
             "$.nodes",
             "is empty: a cluster needs at least one node, and three to survive the loss of one",
         )
-    if len(written) > NODES_MAX:
-        raise ConfigError(path, "$.nodes", f"has {len(written)} nodes; at most {NODES_MAX} are allowed")
+    if len(sections) > NODES_MAX:
+        raise ConfigError(
+            path, "$.nodes", f"has {len(sections)} nodes; at most {NODES_MAX} are allowed"
+        )
     names: dict[str, str] = {}
     addresses: dict[tuple[str, int], str] = {}
     nodes = []
-    for number, node in enumerate(written):
+    for number, node in enumerate(sections):
         where = f"$.nodes[{number}]"
         check_name(path, f"{where}.name", node.name)
         # Ignore case: each name is a directory, and some file systems are case-insensitive.
@@ -74,23 +78,25 @@ def checked(path: Path, written: list[NodeFile], data_dir: Path) -> tuple[NodeCo
             raise ConfigError(
                 path, f"{where}.name", f"{node.name!r} is the name of another node too ({first})"
             )
-        http = _address(path, f"{where}.http", node.http, addresses)
-        raft = _address(path, f"{where}.raft", node.raft, addresses)
+        http = _parse_unique_address(path, f"{where}.http", node.http, addresses)
+        raft = _parse_unique_address(path, f"{where}.raft", node.raft, addresses)
         if raft.is_unspecified:
             detail = f"{node.raft!r} is a wildcard address, which other nodes cannot connect to; use the node's own address"
             raise ConfigError(path, f"{where}.raft", detail)
         redis = None
         if node.redis is not None:
-            redis = _address(path, f"{where}.redis", node.redis, addresses)
+            redis = _parse_unique_address(path, f"{where}.redis", node.redis, addresses)
         nodes.append(NodeConfig(node.name, http, raft, data_dir / node.name, redis))
     return tuple(nodes)
 
 
-def _address(path: Path, where: str, text: str, taken: dict[tuple[str, int], str]) -> Address:
+def _parse_unique_address(
+    path: Path, where: str, text: str, taken: dict[tuple[str, int], str]
+) -> Address:
     try:
         address = parse_address(text)
     except ValueError as error:
-        raise ConfigError(path, where, f"{config_values.shown(where, text)} {error}") from None
+        raise ConfigError(path, where, f"{values.format_value(where, text)} {error}") from None
     host = address.host.lower()
     same = ("127.0.0.1" if host == "localhost" else host, address.port)
     first = taken.setdefault(same, where)
@@ -110,7 +116,7 @@ def topology_warnings(nodes: tuple[NodeConfig, ...]) -> list[str]:
         )
     elif count % 2 == 0:
         warnings.append(
-            f"the cluster has {count} nodes: it survives the loss of {survives(count)}, just as {count - 1} would, "
+            f"the cluster has {count} nodes: it survives the loss of {tolerated_failures(count)}, just as {count - 1} would, "
             "and each grant waits for one disk more; use an odd number"
         )
     warnings += [

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.table import Quota
-from holdfast_coordinator.config import values as config_values
+from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import ConfigError, Rate, check_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from holdfast_coordinator.config.file import QuotaFile
+    from holdfast_coordinator.config.file import QuotaSection
 
 QUOTAS_MAX: Final = 64
 """Maximum number of quotas; every acquire and release checks all of them."""
 
-_BOUNDS: Final = ("sessions", "holds", "waiters", "acquires_per_second")
+_QUOTA_LIMIT_NAMES: Final = ("sessions", "holds", "waiters", "acquires_per_second")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +41,17 @@ class Quotas:
     labels: dict[str, str]
 
 
-def checked(path: Path, written: Sequence[QuotaFile]) -> Quotas:
+def validate_quotas(path: Path, sections: Sequence[QuotaSection]) -> Quotas:
     """Validate the `quotas` section, or raise `ConfigError`."""
-    if len(written) > QUOTAS_MAX:
-        raise ConfigError(path, "$.quotas", f"has {len(written)} quotas; at most {QUOTAS_MAX}")
+    if len(sections) > QUOTAS_MAX:
+        raise ConfigError(path, "$.quotas", f"has {len(sections)} quotas; at most {QUOTAS_MAX}")
     quotas, rates = [], []
     labels: dict[str, str] = {}
     first: dict[tuple[str | None, str | None], str] = {}
     names: dict[str, str] = {}
-    for number, quota in enumerate(written):
+    for number, quota in enumerate(sections):
         where = f"$.quotas[{number}]"
-        _check(path, where, quota)
+        _check_quota(path, where, quota)
         if quota.name is not None:
             _check_label(path, f"{where}.name", quota.name, names)
         tenant = (quota.prefix, quota.owner)
@@ -66,19 +66,25 @@ def checked(path: Path, written: Sequence[QuotaFile]) -> Quotas:
     return Quotas(tuple(quotas), tuple(rates), labels)
 
 
-def _check(path: Path, where: str, quota: QuotaFile) -> None:
+def _check_quota(path: Path, where: str, quota: QuotaSection) -> None:
     if (quota.prefix is None) == (quota.owner is None):
         detail = "a quota must set exactly one of prefix and owner"
         raise ConfigError(path, where, detail)
     for name, bytes_max in (("prefix", wire.KEY_BYTES_MAX), ("owner", wire.OWNER_BYTES_MAX)):
         text: str | None = getattr(quota, name)
         if text is not None and not 1 <= len(text.encode()) <= bytes_max:
-            detail = f"{config_values.shown(where, text)} must be 1 to {bytes_max} bytes long"
+            detail = f"{values.format_value(where, text)} must be 1 to {bytes_max} bytes long"
             raise ConfigError(path, f"{where}.{name}", detail)
-    values = {name: getattr(quota, name) for name in _BOUNDS if getattr(quota, name) is not None}
-    if not values:
-        raise ConfigError(path, where, f"the quota sets no limit; set one of {', '.join(_BOUNDS)}")
-    for name, value in values.items():
+    limits = {
+        name: getattr(quota, name)
+        for name in _QUOTA_LIMIT_NAMES
+        if getattr(quota, name) is not None
+    }
+    if not limits:
+        raise ConfigError(
+            path, where, f"the quota sets no limit; set one of {', '.join(_QUOTA_LIMIT_NAMES)}"
+        )
+    for name, value in limits.items():
         if not 1 <= value <= wire.INTEGER_MAX:
             detail = f"{value} is outside 1 to {wire.INTEGER_MAX}"
             raise ConfigError(path, f"{where}.{name}", detail)
@@ -91,7 +97,9 @@ def _check_label(path: Path, where: str, name: str, taken: dict[str, str]) -> No
     check_name(path, where, name)
     if name.isdecimal():
         raise ConfigError(
-            path, where, f"{name!r} is numeric, and numbers label unnamed quotas in metrics; add a letter"
+            path,
+            where,
+            f"{name!r} is numeric, and numbers label unnamed quotas in metrics; add a letter",
         )
     first = taken.setdefault(name, where)
     if first != where:

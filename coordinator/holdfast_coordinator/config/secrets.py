@@ -27,32 +27,34 @@ ENV_SECRET: Final = "HOLDFAST_SECRET"  # noqa: S105 - the name of a variable
 ENV_SECRET_FILE: Final = "HOLDFAST_SECRET_FILE"  # noqa: S105 - the name of a variable
 
 
-def secret_of(
+def load_secret(
     path: Path, secret: str | None, secret_file: str | None, environ: Mapping[str, str]
 ) -> tuple[Secret | None, list[str]]:
     """Return the cluster secret (None if unset) and any warnings, or raise `ConfigError`."""
     try:
-        said, named = small_files.one_of(environ.get(ENV_SECRET), environ.get(ENV_SECRET_FILE))
+        env_secret, file_name = small_files.one_of(
+            environ.get(ENV_SECRET), environ.get(ENV_SECRET_FILE)
+        )
     except ValueError:
         detail = f"{ENV_SECRET} and {ENV_SECRET_FILE} are both set; set one"
         raise ConfigError(path, "$.secret", detail) from None
-    if said is not None:
+    if env_secret is not None:
         where = f"{ENV_SECRET} in the environment"
-        return _checked(path, where, small_files.variable_bytes(said)), []
-    if named is not None:
-        return _from_file(path, f"{ENV_SECRET_FILE} in the environment", named, None)
+        return _validate_secret(path, where, small_files.variable_bytes(env_secret)), []
+    if file_name is not None:
+        return _read_secret_file(path, f"{ENV_SECRET_FILE} in the environment", file_name, None)
     if secret is not None and secret_file is not None:
         raise ConfigError(path, "$.secret_file", "secret and secret_file are both given; give one")
     if secret is not None:
-        return _checked(path, "$.secret", secret.encode()), []
+        return _validate_secret(path, "$.secret", secret.encode()), []
     if secret_file is not None:
-        return _from_file(path, "$.secret_file", secret_file, path.parent)
+        return _read_secret_file(path, "$.secret_file", secret_file, path.parent)
     return None, []
 
 
-def _checked(path: Path, where: str, written: bytes) -> Secret:
+def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
     try:
-        value = small_files.secret_value(written)
+        value = small_files.secret_value(raw)
     except NotText as error:
         raise ConfigError(path, where, f"the secret {error}") from None
     if len(value) < SECRET_BYTES_MIN:
@@ -66,25 +68,27 @@ def _checked(path: Path, where: str, written: bytes) -> Secret:
     return Secret(value)
 
 
-def _from_file(path: Path, where: str, named: str, below: Path | None) -> tuple[Secret, list[str]]:
-    secret_path: object = named
+def _read_secret_file(
+    path: Path, where: str, file_name: str, base_dir: Path | None
+) -> tuple[Secret, list[str]]:
+    secret_path: object = file_name
     try:
-        secret_path = small_files.path_of(named, below)
+        secret_path = small_files.path_of(file_name, base_dir)
         with secret_path.open("rb") as file:
-            written = file.read(SECRET_BYTES_MAX + 3)
+            raw = file.read(SECRET_BYTES_MAX + 3)
             mode = stat.S_IMODE(secret_path.stat().st_mode)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise ConfigError(path, where, f"{str(secret_path)!r} cannot be read: {reason}") from None
-    secret = _checked(path, where, written)
+    secret = _validate_secret(path, where, raw)
     warnings = []
     if mode & stat.S_IROTH:
         warnings.append(
             f"{secret_path}: every user of this machine can read the secret (chmod 600)"
         )
-    if secret.reveal() != written.rstrip(b"\r\n"):
+    if secret.reveal() != raw.rstrip(b"\r\n"):
         warnings.append(
             f"{secret_path}: a byte-order mark or a space surrounds the secret. This version strips it but older "
-"nodes do not; remove it before a rolling upgrade"
+            "nodes do not; remove it before a rolling upgrade"
         )
     return secret, warnings

@@ -14,12 +14,12 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_
 import msgspec
 import yaml
 
-STEP: Final = re.compile(r"\.([^.\[\]]+)|\[(\d+)\]")
+PATH_SEGMENT: Final = re.compile(r"\.([^.\[\]]+)|\[(\d+)\]")
 """Matches one key or list index of a setting path such as `$.nodes[2].raft`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Field:
+class SettingField:
     """One setting in the schema of cluster.yml.
 
     `path` has the form `nodes[].raft`. `section` is the nested struct type, or None for a plain value.
@@ -33,46 +33,48 @@ class Field:
     section: type[msgspec.Struct] | None
 
 
-def walk(root: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, list[Field]]]:
+def walk_sections(
+    root: type[msgspec.Struct], prefix: str = ""
+) -> Iterator[tuple[str, list[SettingField]]]:
     """Yield the path and the settings of every section, starting with the top level, whose path is empty."""
-    fields = list(_fields(root, prefix))
+    fields = list(_iter_fields(root, prefix))
     yield prefix, fields
     for field in fields:
         if field.section is not None:
-            yield from walk(field.section, field.path)
+            yield from walk_sections(field.section, field.path)
 
 
 def struct_at(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | None:
     """Return the struct type at a setting path such as `$.nodes[2]`, or None if that is not a section."""
     struct: type[msgspec.Struct] | None = root
-    for name, _ in STEP.findall(where):
+    for name, _ in PATH_SEGMENT.findall(where):
         if name and struct is not None:
-            struct = next((f.section for f in _fields(struct, "") if f.name == name), None)
+            struct = next((f.section for f in _iter_fields(struct, "") if f.name == name), None)
     return struct
 
 
-def names_at(root: type[msgspec.Struct], where: str) -> list[str]:
+def setting_names_at(root: type[msgspec.Struct], where: str) -> list[str]:
     """Return the names of the settings allowed in the section at path `where`."""
     struct = struct_at(root, where)
     return [] if struct is None else list(struct.__struct_encode_fields__)
 
 
-def line_of(text: str, where: str) -> int | None:
+def find_setting_line(text: str, where: str) -> int | None:
     """Return the one-based line of a setting, or of its nearest parent in the YAML text, or None."""
     try:
         node = yaml.compose(text, Loader=yaml.SafeLoader)
     except (yaml.YAMLError, RecursionError):
         return None
     line: int | None = None
-    for name, index in STEP.findall(where):
-        found = _within(node, name, index)
+    for name, index in PATH_SEGMENT.findall(where):
+        found = _find_child(node, name, index)
         if found is None:
             break
         line, node = found
     return line
 
 
-def _within(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.Node] | None:
+def _find_child(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.Node] | None:
     """Return the line and the YAML node of a mapping key or list element, or None if it is missing."""
     if name and isinstance(node, yaml.MappingNode):
         for key, value in node.value:
@@ -84,30 +86,32 @@ def _within(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.No
     return None
 
 
-def _fields(struct: type[msgspec.Struct], prefix: str) -> Iterator[Field]:
+def _iter_fields(struct: type[msgspec.Struct], prefix: str) -> Iterator[SettingField]:
     hints = get_type_hints(struct, include_extras=True)
     for each in msgspec.structs.fields(struct):
         hint = hints[each.name]
-        section, repeated = _section(hint)
+        section, repeated = _unwrap_struct_type(hint)
         path = f"{prefix}.{each.encode_name}" if prefix else each.encode_name
         default = each.default
         if each.default_factory is not msgspec.NODEFAULT:
             default = each.default_factory()
-        yield Field(path + ("[]" if repeated else ""), each.encode_name, hint, default, section)
+        yield SettingField(
+            path + ("[]" if repeated else ""), each.encode_name, hint, default, section
+        )
 
 
-def _section(hint: Any) -> tuple[type[msgspec.Struct] | None, bool]:
+def _unwrap_struct_type(hint: Any) -> tuple[type[msgspec.Struct] | None, bool]:
     """Return the struct type inside a hint such as `X | None` or `list[X]`, and whether the hint is a list."""
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return hint, False
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Annotated:
-        return _section(inner[0])
+        return _unwrap_struct_type(inner[0])
     if origin in {list, tuple}:
-        return _section(inner[0])[0], True
+        return _unwrap_struct_type(inner[0])[0], True
     if origin in {Union, types.UnionType}:
         for each in inner:
-            found = _section(each)
+            found = _unwrap_struct_type(each)
             if found[0] is not None or found[1]:
                 return found
     return None, False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-BEFORE: Final = """\
+PAGE_HEADER: Final = """\
 # Configuration
 
 <!-- Made by `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`. A test compares it with the code. -->
@@ -53,7 +53,7 @@ Keys of certificates are always files. Secrets never appear in output, logs or e
 other.
 """
 
-SECTIONS: Final = {
+SECTION_INTROS: Final = {
     "nodes[]": "Use three, five or seven nodes. Their order does not matter.",
     "raft_tls": "`holdfast config check` checks the files on its machine, and warns of certificates that expire soon.",
     "timing": """\
@@ -80,7 +80,7 @@ These can differ between nodes. They change with the next start of a node.
 """,
 }
 
-AFTER: Final = """
+PAGE_FOOTER: Final = """
 ## What is not a setting
 
 The [guarantees](../../ARCHITECTURE.md#guarantees-and-the-tests-that-stand-for-them) depend on these values, so they are

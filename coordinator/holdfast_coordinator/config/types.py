@@ -17,8 +17,7 @@ from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST
 from holdfast_coordinator import server_certificates
 from holdfast_coordinator.access import Access
-from holdfast_coordinator.config import certificates
-from holdfast_coordinator.config import values as config_values
+from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles
 from holdfast_coordinator.config.http_settings import NODE_PLACEHOLDER, HttpTls
 from holdfast_coordinator.logs import LogFile
@@ -26,13 +25,13 @@ from holdfast_coordinator.logs import LogFile
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 
 
 def is_name(text: str) -> bool:
     """Return whether `text` is a valid node or cluster name."""
-    return _NAME.fullmatch(text) is not None
+    return _NAME_PATTERN.fullmatch(text) is not None
 
 
 class ConfigError(Exception):
@@ -46,8 +45,8 @@ class ConfigError(Exception):
         place = str(file) if line is None else f"{file}:{line}"
         where = f"{place}: {path}: " if path else f"{place}: "
         # Escape control characters: the message quotes the file and is printed in terminals.
-        sentence = where + detail
-        super().__init__("".join(c if c.isprintable() else repr(c)[1:-1] for c in sentence))
+        message = where + detail
+        super().__init__("".join(c if c.isprintable() else repr(c)[1:-1] for c in message))
 
 
 class Secret:
@@ -150,6 +149,7 @@ class Address:
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
     """The name, addresses and data directory of one node."""
+
     name: str
     http: Address
     raft: Address
@@ -161,6 +161,7 @@ class NodeConfig:
 @dataclass(frozen=True, slots=True)
 class Timing:
     """The Raft heartbeat interval and the range of the election timeout."""
+
     heartbeat_ms: int
     election_ms_min: int
     election_ms_max: int
@@ -178,14 +179,14 @@ class TlsSettings:
     def of(self, node: str) -> CertificateFiles:
         """Return the certificate paths of `node`."""
         paths = (
-            self.directory / written.replace(NODE_PLACEHOLDER, node)
-            for written in (self.ca, self.certificate, self.key)
+            self.directory / template.replace(NODE_PLACEHOLDER, node)
+            for template in (self.ca, self.certificate, self.key)
         )
         return CertificateFiles(*paths)
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshots:
+class SnapshotThresholds:
     """The thresholds at which a node compacts its journal into a snapshot; nodes may differ."""
 
     after_entries: int
@@ -200,7 +201,7 @@ class Snapshots:
 class ClusterConfig:
     """The validated configuration of a cluster.
 
-    `warnings` describe settings that work but are probably unintended. `secret` is never empty: a cluster configured
+    `certificate_warnings` describe settings that work but are probably unintended. `secret` is never empty: a cluster configured
     without one gets a well-known value.
     """
 
@@ -213,7 +214,7 @@ class ClusterConfig:
     data_dir: Path
     nodes: tuple[NodeConfig, ...]
     timing: Timing
-    snapshots: Snapshots
+    snapshots: SnapshotThresholds
     machine_limits: Limits
     http_limits: HttpLimits
     rates: tuple[Rate, ...]
@@ -253,7 +254,7 @@ class ClusterConfig:
             if self.raft_tls is not None:
                 files = self.raft_tls.of(node)
                 certificates.load(files, node)
-                found += certificates.warnings(files)
+                found += certificates.certificate_warnings(files)
             setting = "http_tls"
             if self.http_tls is not None:
                 shown = self.http_tls.of(node)
@@ -302,7 +303,7 @@ class ClusterConfig:
     @property
     def survives(self) -> int:
         """The number of nodes that can fail without losing the quorum."""
-        return survives(len(self.nodes))
+        return tolerated_failures(len(self.nodes))
 
     @property
     def members(self) -> dict[str, tuple[str, int]]:
@@ -314,11 +315,11 @@ def check_name(path: Path, where: str, name: str) -> None:
     """Raise `ConfigError` unless `name` is a valid cluster, node or quota name."""
     if not is_name(name):
         raise ConfigError(
-            path, where, f"{config_values.shown(where, name)} is not a name: {NAME_RULE}"
+            path, where, f"{values.format_value(where, name)} is not a name: {NAME_RULE}"
         )
 
 
-def survives(nodes: int) -> int:
+def tolerated_failures(nodes: int) -> int:
     """Return how many nodes of a cluster can fail without losing the quorum."""
     return (nodes - 1) // 2
 

@@ -18,16 +18,16 @@ from holdfast.reading import spelling
 
 _SHOWN_CHARS_MAX: Final = 80
 _TYPOGRAPHIC_QUOTES: Final = "\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b\u00ab\u00bb"
-_NUMBER: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]*)")
-_GROUPED: Final = re.compile(r"[0-9]{1,3}(?:[,'\s][0-9]{3})+")
+_NUMBER_WITH_UNIT: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]*)")
+_GROUPED_DIGITS: Final = re.compile(r"[0-9]{1,3}(?:[,'\s][0-9]{3})+")
 
-_MILLISECONDS: Final = {
+_MILLISECONDS_PER_UNIT: Final = {
     **dict.fromkeys(("ms", "msec", "millis", "milliseconds"), 1),
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1_000),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
     **dict.fromkeys(("h", "hour", "hours"), 3_600_000),
 }
-_BYTES: Final = {
+_BYTES_PER_UNIT: Final = {
     **dict.fromkeys(("b", "byte", "bytes"), 1),
     **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
     **{
@@ -37,14 +37,14 @@ _BYTES: Final = {
     },
 }
 _UNITS: Final = (
-    ("_ms_", _MILLISECONDS, 1, "milliseconds"),
-    ("_bytes_", _BYTES, 1, "bytes"),
-    ("_mib_", _BYTES, 2**20, "MiB"),
+    ("_ms_", _MILLISECONDS_PER_UNIT, 1, "milliseconds"),
+    ("_bytes_", _BYTES_PER_UNIT, 1, "bytes"),
+    ("_mib_", _BYTES_PER_UNIT, 2**20, "MiB"),
 )
 """Unit conversions for error hints: marker in the setting name, factors by suffix, divisor, and target unit."""
 
 
-class Unclear(ValueError):
+class InvalidSettingValue(ValueError):
     """The value of the setting at path `where` is ambiguous or has the wrong type."""
 
     def __init__(self, where: str, detail: str) -> None:
@@ -53,67 +53,76 @@ class Unclear(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Ambiguous:
+class AmbiguousInteger:
     """An integer literal that YAML 1.1 reads as octal or base 60, such as `010` or `10:00`."""
 
-    written: str
+    literal: str
     value: int
 
     @property
     def remedy(self) -> str:
         """The error message that explains how to write the number unambiguously."""
-        if ":" in self.written:
-            return (f"YAML reads {self.written} as the base-60 number {self.value}; write {self.value}, or the number that "
-"you mean")
-        seen = int(self.written.replace("_", ""))
-        return f"YAML reads {self.written} as the octal number {self.value}; write {self.value} or {seen}"
+        if ":" in self.literal:
+            return (
+                f"YAML reads {self.literal} as the base-60 number {self.value}; write {self.value}, or the number that "
+                "you mean"
+            )
+        decimal = int(self.literal.replace("_", ""))
+        return f"YAML reads {self.literal} as the octal number {self.value}; write {self.value} or {decimal}"
 
 
-def whole_number(written: str, value: int) -> int | Ambiguous:
+def mark_ambiguous_integer(literal: str, value: int) -> int | AmbiguousInteger:
     """Return a YAML integer, wrapped in `AmbiguousInteger` if it was written as octal or base 60."""
-    digits = written.lstrip("+-").replace("_", "")
+    digits = literal.lstrip("+-").replace("_", "")
     is_octal = digits.startswith("0") and digits.isdecimal() and abs(value) != int(digits)
-    return Ambiguous(written, value) if is_octal or ":" in digits else value
+    return AmbiguousInteger(literal, value) if is_octal or ":" in digits else value
 
 
-def settled(value: Any, hint: Any, where: str) -> Any:
+def normalize_value(value: Any, hint: Any, where: str) -> Any:
     """Normalize a parsed YAML value for conversion to the type `hint`, or raise `InvalidSettingValue`."""
     origin, inner = get_origin(hint), get_args(hint)
     if origin is Annotated:
-        return settled(value, inner[0], where)
+        return normalize_value(value, inner[0], where)
     if origin in {Union, types.UnionType}:
         others = [each for each in inner if each is not types.NoneType]
-        return value if value is None or len(others) > 1 else settled(value, others[0], where)
+        return (
+            value if value is None or len(others) > 1 else normalize_value(value, others[0], where)
+        )
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
-        return _section(value, hint, where) if isinstance(value, dict) else value
+        return _normalize_section(value, hint, where) if isinstance(value, dict) else value
     if origin is list and isinstance(value, list):
-        return [settled(each, inner[0], f"{where}[{number}]") for number, each in enumerate(value)]
+        return [
+            normalize_value(each, inner[0], f"{where}[{number}]")
+            for number, each in enumerate(value)
+        ]
     if origin is dict and isinstance(value, dict):
-        return {name: settled(each, inner[1], f"{where}.{name}") for name, each in value.items()}
+        return {
+            name: normalize_value(each, inner[1], f"{where}.{name}") for name, each in value.items()
+        }
     if origin is Literal and isinstance(value, str):
-        return _word(value, inner, where)
+        return _normalize_enum(value, inner, where)
     if hint is str:
-        return _text(value, where)
-    if isinstance(value, Ambiguous):
-        raise Unclear(where, value.remedy)
+        return _check_string(value, where)
+    if isinstance(value, AmbiguousInteger):
+        raise InvalidSettingValue(where, value.remedy)
     if hint is int and isinstance(value, str | float):
         if isinstance(value, str):
-            _text(value, where)
-        detail = f"Expected `int`, got `{type(value).__name__}`: {shown(where, value)}"
-        raise Unclear(where, detail + advice(where, value))
+            _check_string(value, where)
+        detail = f"Expected `int`, got `{type(value).__name__}`: {format_value(where, value)}"
+        raise InvalidSettingValue(where, detail + integer_hint(where, value))
     return value
 
 
-def advice(where: str, value: object) -> str:
+def integer_hint(where: str, value: object) -> str:
     """Return an error message suffix that suggests how to write `value` as an integer."""
     if isinstance(value, float):
         return "; write a whole number, without a point"
     if not isinstance(value, str):
         return ""
     text = unicodedata.normalize("NFKC", value).strip().lower().replace("_", "")
-    if _GROUPED.fullmatch(text):
+    if _GROUPED_DIGITS.fullmatch(text):
         return f"; write {re.sub(r'[^0-9]', '', text)}"
-    match = _NUMBER.fullmatch(text)
+    match = _NUMBER_WITH_UNIT.fullmatch(text)
     if match is None:
         return "; write a whole number"
     number, unit = match.groups()
@@ -123,18 +132,18 @@ def advice(where: str, value: object) -> str:
             if number.isdecimal()
             else "; write a whole number"
         )
-    for part, units, counted_in, called in _UNITS:
+    for part, units, divisor, unit_name in _UNITS:
         if part in f"{where}_" and unit in units:
-            amount = float(number) * units[unit] / counted_in
+            amount = float(number) * units[unit] / divisor
             return (
-                f"; write {amount:.0f} ({called})"
+                f"; write {amount:.0f} ({unit_name})"
                 if amount.is_integer()
                 else "; write a whole number"
             )
     return "; write the number alone"
 
 
-def shown(where: str, value: object) -> str:
+def format_value(where: str, value: object) -> str:
     """Format a value for an error message, truncating long values and hiding possible secrets."""
     if "secret" in where or "sha256" in where or (where == "$" and isinstance(value, str)):
         # A file that is one string may be the secret file, passed as the configuration by mistake.
@@ -142,48 +151,52 @@ def shown(where: str, value: object) -> str:
     # A misplaced list or mapping may contain the secret, so show only its type.
     if isinstance(value, dict | list):
         return "got a mapping" if isinstance(value, dict) else "got a list"
-    text = value.written if isinstance(value, Ambiguous) else repr(value)
+    text = value.literal if isinstance(value, AmbiguousInteger) else repr(value)
     return text if len(text) <= _SHOWN_CHARS_MAX else text[:_SHOWN_CHARS_MAX] + "..."
 
 
-def _section(value: dict[Any, Any], struct: type[msgspec.Struct], where: str) -> dict[Any, Any]:
+def _normalize_section(
+    value: dict[Any, Any], struct: type[msgspec.Struct], where: str
+) -> dict[Any, Any]:
     hints = get_type_hints(struct, include_extras=True)
     fields = {each.encode_name: each for each in msgspec.structs.fields(struct)}
-    kept = {}
+    normalized = {}
     for name, each in value.items():
-        if isinstance(name, str) and (unseen := spelling.hidden(name)) is not None:
-            raise Unclear(
-                where, f"{name!r} has {spelling.described(unseen[0])}; type an ordinary space"
+        if isinstance(name, str) and (invisible := spelling.hidden(name)) is not None:
+            raise InvalidSettingValue(
+                where, f"{name!r} has {spelling.described(invisible[0])}; type an ordinary space"
             )
         field = fields.get(name)
         if field is None:
-            kept[name] = each  # msgspec reports the unknown setting during conversion
+            normalized[name] = each  # msgspec reports the unknown setting during conversion
         elif each is not None or field.required:
-            kept[name] = settled(each, hints[field.name], f"{where}.{name}")
-    return kept
+            normalized[name] = normalize_value(each, hints[field.name], f"{where}.{name}")
+    return normalized
 
 
-def _word(value: str, known: tuple[str, ...], where: str) -> str:
+def _normalize_enum(value: str, known: tuple[str, ...], where: str) -> str:
     word = value.strip().lower()
     if word not in known:
-        raise Unclear(
-            where, f"Invalid enum value {shown(where, value)}; it may be {', '.join(known)}"
+        raise InvalidSettingValue(
+            where, f"Invalid enum value {format_value(where, value)}; it may be {', '.join(known)}"
         )
     return word
 
 
-def _text(value: Any, where: str) -> Any:
+def _check_string(value: Any, where: str) -> Any:
     if isinstance(value, str):
         if "secret" in where and not where.endswith("_file"):
             return value
-        unseen = spelling.hidden(value)
-        if unseen is not None and not unseen[0].isascii():
-            raise Unclear(
+        invisible = spelling.hidden(value)
+        if invisible is not None and not invisible[0].isascii():
+            raise InvalidSettingValue(
                 where,
-                f"{value!r} has {spelling.described(unseen[0])}; delete it, or type an ordinary space",
+                f"{value!r} has {spelling.described(invisible[0])}; delete it, or type an ordinary space",
             )
         if len(value) > 1 and value[0] in _TYPOGRAPHIC_QUOTES and value[-1] in _TYPOGRAPHIC_QUOTES:
-            raise Unclear(where, f'{value!r} has typographic quotation marks; write " or none')
+            raise InvalidSettingValue(
+                where, f'{value!r} has typographic quotation marks; write " or none'
+            )
         return value
     if isinstance(value, dict | list):
         return value
@@ -193,5 +206,9 @@ def _text(value: Any, where: str) -> Any:
         detail = "YAML reads yes, no, on and off as booleans; write it in quotation marks"
     else:
         detail = "write it in quotation marks"
-    kind = {"NoneType": "null", "AmbiguousInteger": "int"}.get(type(value).__name__, type(value).__name__)
-    raise Unclear(where, f"Expected `str`, got `{kind}`: {shown(where, value)}; {detail}")
+    kind = {"NoneType": "null", "AmbiguousInteger": "int"}.get(
+        type(value).__name__, type(value).__name__
+    )
+    raise InvalidSettingValue(
+        where, f"Expected `str`, got `{kind}`: {format_value(where, value)}; {detail}"
+    )

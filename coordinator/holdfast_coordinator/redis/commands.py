@@ -11,55 +11,59 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis import redisson
 from holdfast_coordinator.redis.protocol import OK, Reply
-from holdfast_coordinator.redis.signals import lock_of
+from holdfast_coordinator.redis.signals import lock_of_signal
 from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.redis.view import View
+    from holdfast_coordinator.redis.view import KeyspaceView
 
 _INTEGER_DIGITS_MAX: Final = 15
 
-_NO_LIST: Final = (
+_NO_LISTING_HINT: Final = (
     "this port does not list locks; use `holdfast ls`, or GET, TTL and EXISTS for a single lock"
 )
-_ONE_SERVER: Final = (
-    "this port acts as a single server: give the client one address and turn off its Redis Cluster or Sentinel mode"
+_SINGLE_SERVER_HINT: Final = (
+    "this port acts as a single server: use one address, without Redis Cluster or Sentinel mode"
 )
-_INSTEAD: Final = dict.fromkeys((b"KEYS", b"SCAN", b"DBSIZE", b"RANDOMKEY"), _NO_LIST) | {
-    b"CLUSTER": _ONE_SERVER,
-    b"SENTINEL": _ONE_SERVER,
+_UNSUPPORTED_COMMAND_HINTS: Final = dict.fromkeys(
+    (b"KEYS", b"SCAN", b"DBSIZE", b"RANDOMKEY"), _NO_LISTING_HINT
+) | {
+    b"CLUSTER": _SINGLE_SERVER_HINT,
+    b"SENTINEL": _SINGLE_SERVER_HINT,
 }
 """Error messages for unsupported commands that have an alternative.
 
 The rueidis client falls back to single-server mode if the reply to CLUSTER contains the word `cluster`.
 """
 
-Command = Callable[["View", list[bytes]], Reply]
+Command = Callable[["KeyspaceView", list[bytes]], Reply]
 
 
-def execute(view: View, arguments: list[bytes]) -> Reply:
+def execute_command(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Run one Redis command against `view` and return its reply, or raise `CommandError`."""
     name = arguments[0].upper()
     found = COMMANDS.get(name)
     if found is None:
-        if name in _INSTEAD:
-            raise CommandError(f"ERR {_INSTEAD[name]}")
+        if name in _UNSUPPORTED_COMMAND_HINTS:
+            raise CommandError(f"ERR {_UNSUPPORTED_COMMAND_HINTS[name]}")
         raise CommandError(
-            f"ERR unknown command '{shown(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
+            f"ERR unknown command '{format_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
             "them), not other data; docs/guide/redis-port.md lists the supported commands"
         )
     command, count_min, count_max = found
     if not count_min <= len(arguments) - 1 <= count_max:
-        raise CommandError(f"ERR wrong number of arguments for '{shown(name).lower()}' command")
+        raise CommandError(
+            f"ERR wrong number of arguments for '{format_argument(name).lower()}' command"
+        )
     return command(view, arguments[1:])
 
 
-def shown(name: bytes) -> str:
+def format_argument(name: bytes) -> str:
     """Truncate and decode a client's argument for use in an error message."""
     return name[:32].decode("ascii", "replace")
 
 
-def integer(text: bytes) -> int:
+def parse_integer(text: bytes) -> int:
     """Parse a decimal command argument, or raise `CommandError`."""
     digits = text.removeprefix(b"-")
     if not digits.isdigit() or len(digits) > _INTEGER_DIGITS_MAX:
@@ -67,19 +71,19 @@ def integer(text: bytes) -> int:
     return int(text)
 
 
-def exactly(arguments: list[bytes], count: int, command: str) -> list[bytes]:
+def require_argument_count(arguments: list[bytes], count: int, command: str) -> list[bytes]:
     """Return `arguments` if there are exactly `count` of them, or raise `CommandError`."""
     if len(arguments) != count:
         raise CommandError(f"ERR wrong number of arguments for '{command}' command")
     return arguments
 
 
-def _set(view: View, arguments: list[bytes]) -> Reply:
+def _set(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     key, text, *options = arguments
-    if key.startswith(redisson.LATCH):
+    if key.startswith(redisson.LATCH_PREFIX):
         return OK
     ttl_ms: int | None = None
-    keeps_time = gives_old = False
+    keeps_ttl = returns_old = False
     condition: tuple[bytes, bytes] | None = None
     while options:
         option = options.pop(0).upper()
@@ -87,14 +91,16 @@ def _set(view: View, arguments: list[bytes]) -> Reply:
             condition = (option, b"")
         elif option in (b"IFEQ", b"IFNE") and condition is None and options:
             condition = (option, options.pop(0))
-        elif option in (b"EX", b"PX") and ttl_ms is None and not keeps_time and options:
-            ttl_ms = _time_ms(options.pop(0), "set", seconds=option == b"EX")
+        elif option in (b"EX", b"PX") and ttl_ms is None and not keeps_ttl and options:
+            ttl_ms = _parse_ttl_ms(options.pop(0), "set", seconds=option == b"EX")
         elif option == b"KEEPTTL" and ttl_ms is None:
-            keeps_time = True
+            keeps_ttl = True
         elif option == b"GET":
-            gives_old = True
+            returns_old = True
         elif option in (b"EXAT", b"PXAT"):
-            raise CommandError("ERR absolute expiry times (EXAT, PXAT) are not supported; use EX or PX")
+            raise CommandError(
+                "ERR absolute expiry times (EXAT, PXAT) are not supported; use EX or PX"
+            )
         else:
             raise CommandError("ERR syntax error")
     lock = view.get(key)
@@ -111,29 +117,29 @@ def _set(view: View, arguments: list[bytes]) -> Reply:
         case _:
             is_met = True
     if is_met:
-        view.set(key, text, view.remaining_ms(key) if keeps_time else ttl_ms)
-    if gives_old:
+        view.set(key, text, view.remaining_ms(key) if keeps_ttl else ttl_ms)
+    if returns_old:
         return old
     return OK if is_met else None
 
 
-def _time_ms(text: bytes, command: str, *, seconds: bool) -> int:
-    time_ms = integer(text) * (1000 if seconds else 1)
+def _parse_ttl_ms(text: bytes, command: str, *, seconds: bool) -> int:
+    time_ms = parse_integer(text) * (1000 if seconds else 1)
     if time_ms <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
     return time_ms
 
 
-def _set_if_free(view: View, arguments: list[bytes]) -> Reply:
+def _set_if_free(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return int(_set(view, [*arguments, b"NX"]) is OK)
 
 
-def _set_for(view: View, arguments: list[bytes], option: bytes) -> Reply:
+def _set_with_ttl(view: KeyspaceView, arguments: list[bytes], option: bytes) -> Reply:
     key, time, text = arguments
     return _set(view, [key, text, option, time])
 
 
-def _set_all(view: View, arguments: list[bytes], *, only_if_free: bool) -> Reply:
+def _set_many(view: KeyspaceView, arguments: list[bytes], *, only_if_free: bool) -> Reply:
     if len(arguments) % 2:
         raise CommandError("ERR wrong number of arguments")
     names = arguments[::2]
@@ -144,28 +150,28 @@ def _set_all(view: View, arguments: list[bytes], *, only_if_free: bool) -> Reply
     return 1 if only_if_free else OK
 
 
-def _get(view: View, arguments: list[bytes]) -> Reply:
-    lock = None if _is_no_lock(arguments[0]) else view.get(arguments[0])
+def _get(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    lock = None if _is_auxiliary_key(arguments[0]) else view.get(arguments[0])
     return None if lock is None else lock.text
 
 
-def _get_all(view: View, arguments: list[bytes]) -> Reply:
+def _get_many(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return [_get(view, [name]) for name in arguments]
 
 
-def _get_range(view: View, arguments: list[bytes]) -> Reply:
+def _get_range(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     text = _get(view, arguments[:1])
     if not isinstance(text, bytes):
         return b""
-    begin, end = (max(0, len(text) + n) if n < 0 else n for n in map(integer, arguments[1:]))
+    begin, end = (max(0, len(text) + n) if n < 0 else n for n in map(parse_integer, arguments[1:]))
     return text[begin : end + 1]
 
 
-def _exists(view: View, arguments: list[bytes]) -> Reply:
+def _exists(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return sum([view.get(name) is not None for name in arguments])
 
 
-def _remaining(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
+def _get_ttl(view: KeyspaceView, arguments: list[bytes], *, seconds: bool) -> Reply:
     remaining_ms = view.remaining_ms(arguments[0])
     if view.get(arguments[0]) is None:
         return -2
@@ -174,11 +180,13 @@ def _remaining(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
     return (remaining_ms + 500) // 1000 if seconds else remaining_ms
 
 
-def _expire(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
+def _expire(view: KeyspaceView, arguments: list[bytes], *, seconds: bool) -> Reply:
     if len(arguments) > 2:
-        raise CommandError("ERR the options NX, XX, GT and LT of EXPIRE are not supported; omit them")
-    time_ms = integer(arguments[1]) * (1000 if seconds else 1)
-    if lock_of(arguments[0]) is not None:
+        raise CommandError(
+            "ERR the options NX, XX, GT and LT of EXPIRE are not supported; omit them"
+        )
+    time_ms = parse_integer(arguments[1]) * (1000 if seconds else 1)
+    if lock_of_signal(arguments[0]) is not None:
         return 1
     if view.get(arguments[0]) is None:
         return 0
@@ -188,23 +196,23 @@ def _expire(view: View, arguments: list[bytes], *, seconds: bool) -> Reply:
     return 1
 
 
-def _persist(view: View, arguments: list[bytes]) -> Reply:
+def _persist(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     if view.remaining_ms(arguments[0]) is None:
         return 0
     view.expire(arguments[0], None)
     return 1
 
 
-def _delete(view: View, arguments: list[bytes]) -> Reply:
-    return sum([view.delete(name) for name in arguments if not _is_no_lock(name)])
+def _delete(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    return sum([view.delete(name) for name in arguments if not _is_auxiliary_key(name)])
 
 
-def _is_no_lock(name: bytes) -> bool:
+def _is_auxiliary_key(name: bytes) -> bool:
     """Return whether `name` is a lock library's signal or latch key, which is not stored."""
-    return lock_of(name) is not None or name.startswith(redisson.LATCH)
+    return lock_of_signal(name) is not None or name.startswith(redisson.LATCH_PREFIX)
 
 
-def _publish(_view: View, arguments: list[bytes]) -> Reply:
+def _publish(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Accept and discard a Redisson unlock message; subscribers are notified from the lock table instead."""
     if redisson.lock_of_channel(arguments[0]) is None:
         raise CommandError(
@@ -213,16 +221,16 @@ def _publish(_view: View, arguments: list[bytes]) -> Reply:
     return 0
 
 
-def _push(_view: View, arguments: list[bytes]) -> Reply:
+def _push_signal(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Accept and discard a python-redis-lock signal; waiters are notified from the lock table instead."""
-    if lock_of(arguments[0]) is None:
+    if lock_of_signal(arguments[0]) is None:
         raise CommandError(
             "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
         )
     return 1
 
 
-def _delete_if(view: View, arguments: list[bytes]) -> Reply:
+def _delete_if(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `DELEX key [IFEQ value | IFNE value]`, a conditional delete."""
     if len(arguments) == 1:
         return _delete(view, arguments)
@@ -235,19 +243,19 @@ def _delete_if(view: View, arguments: list[bytes]) -> Reply:
     return int(view.delete(arguments[0]))
 
 
-def release(view: View, name: bytes, text: bytes) -> Reply:
+def release_if_owner(view: KeyspaceView, name: bytes, text: bytes) -> Reply:
     """Delete the lock `name` if its value equals `text`, and return the number of deleted keys."""
-    if _is_no_lock(name):
+    if _is_auxiliary_key(name):
         return 0
     lock = view.get(name)
     return int(lock is not None and lock.text == text and view.delete(name))
 
 
-def _delete_if_equal(view: View, arguments: list[bytes]) -> Reply:
+def _delete_if_equal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return _delete_if(view, [arguments[0], b"IFEQ", arguments[1]])
 
 
-def _fence(view: View, arguments: list[bytes]) -> Reply:
+def _get_fence(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `FENCE key [value]`: return the fencing token, or None if the lock is free or has another value."""
     lock = view.get(arguments[0])
     if lock is None or (len(arguments) > 1 and lock.text != arguments[1]):
@@ -260,36 +268,36 @@ KEYS_MAX: Final = 64
 COMMANDS: Final[dict[bytes, tuple[Command, int, int]]] = {
     b"SET": (_set, 2, 10),
     b"SETNX": (_set_if_free, 2, 2),
-    b"SETEX": (lambda view, arguments: _set_for(view, arguments, b"EX"), 3, 3),
-    b"PSETEX": (lambda view, arguments: _set_for(view, arguments, b"PX"), 3, 3),
+    b"SETEX": (lambda view, arguments: _set_with_ttl(view, arguments, b"EX"), 3, 3),
+    b"PSETEX": (lambda view, arguments: _set_with_ttl(view, arguments, b"PX"), 3, 3),
     b"MSET": (
-        lambda view, arguments: _set_all(view, arguments, only_if_free=False),
+        lambda view, arguments: _set_many(view, arguments, only_if_free=False),
         2,
         2 * KEYS_MAX,
     ),
     b"MSETNX": (
-        lambda view, arguments: _set_all(view, arguments, only_if_free=True),
+        lambda view, arguments: _set_many(view, arguments, only_if_free=True),
         2,
         2 * KEYS_MAX,
     ),
     b"GET": (_get, 1, 1),
-    b"MGET": (_get_all, 1, KEYS_MAX),
+    b"MGET": (_get_many, 1, KEYS_MAX),
     b"GETRANGE": (_get_range, 3, 3),
     b"EXISTS": (_exists, 1, KEYS_MAX),
-    b"TTL": (lambda view, arguments: _remaining(view, arguments, seconds=True), 1, 1),
-    b"PTTL": (lambda view, arguments: _remaining(view, arguments, seconds=False), 1, 1),
+    b"TTL": (lambda view, arguments: _get_ttl(view, arguments, seconds=True), 1, 1),
+    b"PTTL": (lambda view, arguments: _get_ttl(view, arguments, seconds=False), 1, 1),
     b"EXPIRE": (lambda view, arguments: _expire(view, arguments, seconds=True), 2, 3),
     b"PEXPIRE": (lambda view, arguments: _expire(view, arguments, seconds=False), 2, 3),
     b"PERSIST": (_persist, 1, 1),
     b"DEL": (_delete, 1, KEYS_MAX),
     b"UNLINK": (_delete, 1, KEYS_MAX),
-    b"LPUSH": (_push, 2, 2),
-    b"HINCRBY": (redisson.increase, 3, 3),
-    b"HGET": (redisson.get, 2, 2),
-    b"HEXISTS": (redisson.exists, 2, 2),
+    b"LPUSH": (_push_signal, 2, 2),
+    b"HINCRBY": (redisson.hash_increment, 3, 3),
+    b"HGET": (redisson.hash_get, 2, 2),
+    b"HEXISTS": (redisson.hash_exists, 2, 2),
     b"PUBLISH": (_publish, 2, 2),
     b"DELEX": (_delete_if, 1, 3),
     b"DELIFEQ": (_delete_if_equal, 2, 2),
-    b"FENCE": (_fence, 1, 2),
+    b"FENCE": (_get_fence, 1, 2),
 }
 """The handler of each Redis command, with its minimum and maximum argument count."""

@@ -14,30 +14,42 @@ from typing import TYPE_CHECKING, Final, cast
 import structlog
 
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.redis.commands import COMMANDS, exactly, execute, integer, release, shown
-from holdfast_coordinator.redis.handshake import ASKED, Introduction
+from holdfast_coordinator.redis.commands import (
+    COMMANDS,
+    execute_command,
+    format_argument,
+    parse_integer,
+    release_if_owner,
+    require_argument_count,
+)
+from holdfast_coordinator.redis.handshake import HANDSHAKE_COMMANDS, ClientHandshake
 from holdfast_coordinator.redis.protocol import (
-    NO_ARRAY,
+    NULL_ARRAY,
     OK,
-    Answer,
-    Failure,
+    ErrorReply,
+    PushSequence,
     Reply,
     RequestReader,
-    Several,
-    Status,
+    Response,
+    StatusReply,
 )
-from holdfast_coordinator.redis.requests import Done, Request, Requests, Run
+from holdfast_coordinator.redis.requests import (
+    PendingRequest,
+    ReplyCallback,
+    Request,
+    RequestContext,
+)
 from holdfast_coordinator.redis.scripts import run_script
-from holdfast_coordinator.redis.signals import Signals, lock_of
+from holdfast_coordinator.redis.signals import ReleaseNotifier, lock_of_signal
 from holdfast_coordinator.redis.subscriptions import Subscriptions
-from holdfast_coordinator.redis.view import CommandError, View, visible_key
+from holdfast_coordinator.redis.view import CommandError, KeyspaceView, require_readable_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import Unknown
-    from holdfast_coordinator.redis.request_batcher import Call
+    from holdfast_coordinator.redis.request_batcher import FastPathRequest
     from holdfast_coordinator.redis.view import Caller
 
 _log = structlog.get_logger("holdfast.redis")
@@ -46,14 +58,14 @@ TRANSACTION_COMMANDS_MAX: Final = 64
 WATCHED_KEYS_MAX: Final = 64
 
 
-class Later:
+class DeferredResponse:
     """A marker that a command handler returns when its response will be sent asynchronously."""
 
 
-LATER: Final = Later()
+DEFERRED: Final = DeferredResponse()
 
 
-class Client:
+class CommandDispatcher:
     """The dispatcher of one Redis client's commands, which holds its transaction and subscription state.
 
     `respond` receives the response to each request, and `send` the subscription messages. The future `disconnected`
@@ -62,173 +74,187 @@ class Client:
 
     def __init__(
         self,
-        requests: Requests,
-        signals: Signals,
-        introduction: Introduction,
-        gone: asyncio.Future[None],
-        answered: Callable[[Answer], object],
-        send: Callable[[Answer], object],
+        requests: RequestContext,
+        notifier: ReleaseNotifier,
+        handshake: ClientHandshake,
+        disconnected: asyncio.Future[None],
+        respond: Callable[[Response], object],
+        send: Callable[[Response], object],
     ) -> None:
         self._requests = requests
         self._scripts = requests.scripts
-        self._signals = signals
-        self._gone = gone
-        self._answered = answered
-        self.introduction: Final = introduction
-        self.run: Run | Call | None = None
+        self._notifier = notifier
+        self._disconnected = disconnected
+        self._respond = respond
+        self.handshake: Final = handshake
+        self.current_request: PendingRequest | FastPathRequest | None = None
         """The most recent request that was run against the lock table."""
-        self._waiting: asyncio.Task[None] | None = None
+        self._blpop_task: asyncio.Task[None] | None = None
         self._queued: list[list[bytes]] | None = None
-        self._is_spoiled = False
+        self._has_queue_error = False
         """Whether a command was rejected while queueing, so that EXEC must abort the transaction."""
         self._watched: dict[bytes, int | None] = {}
-        self._subscriptions = Subscriptions(signals, gone, send)
+        self._subscriptions = Subscriptions(notifier, disconnected, send)
         self.has_quit = False
         self._command = b""
         """The command name of the most recent request, for the error log."""
 
-    def ask(self, request: list[bytes]) -> None:
+    def handle_request(self, request: list[bytes]) -> None:
         """Handle one request; the previous request must already have its response."""
         try:
-            answer = self._answer(request)
+            answer = self._dispatch(request)
         except Exception as error:  # noqa: BLE001 - an internal error fails only this request
-            self._failed(error)
+            self._respond_with_error(error)
         else:
-            if not isinstance(answer, Later):
-                self._answered(answer)
-                if self._subscriptions.is_due:
+            if not isinstance(answer, DeferredResponse):
+                self._respond(answer)
+                if self._subscriptions.has_new_channels:
                     self._subscriptions.start_notifications()
 
-    def end(self) -> None:
+    def cancel_request(self) -> None:
         """Cancel the request in progress, because the connection is being aborted."""
-        if self.run is not None:
-            self.run.abandon()
-        if self._waiting is not None:
-            self._waiting.cancel()
+        if self.current_request is not None:
+            self.current_request.abandon()
+        if self._blpop_task is not None:
+            self._blpop_task.cancel()
 
-    def wait_no_more(self) -> None:
+    def cancel_blpop(self) -> None:
         """End a pending BLPOP after the client has closed its side of the connection.
 
         The client has probably exited, and would otherwise consume a wake-up meant for a live waiter.
         """
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.cancel()
-            self._answered(NO_ARRAY)
+        if self._blpop_task is not None and not self._blpop_task.done():
+            self._blpop_task.cancel()
+            self._respond(NULL_ARRAY)
 
     @property
-    def ordinary(self) -> Caller | None:
+    def fast_path_caller(self) -> Caller | None:
         """The caller if this connection's requests may use the fast path, otherwise None."""
-        introduction = self.introduction
+        handshake = self.handshake
         if (
             self._queued is not None
             or self.has_quit
             or self._requests.has_rates
-            or introduction.identity is None
+            or handshake.identity is None
         ):
             return None
-        caller = introduction.caller
+        caller = handshake.caller
         return caller if caller.may_all else None
 
-    def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
+    def retry_fast_path_request(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Retry a failed fast-path request on the general path, or respond with its error."""
-        request = RequestReader().only(call.data)
+        request = RequestReader().parse_single(call.data)
         assert request is not None  # noqa: S101 - the fast path has already parsed these bytes
         if type(call.operation) is Acquire:
-            again: Request = partial(execute, arguments=request)
+            retry: Request = partial(execute_command, arguments=request)
         else:
-            again = partial(release, name=request[3], text=request[4])
+            retry = partial(release_if_owner, name=request[3], text=request[4])
         self._command = request[0]
-        self.run = run = Run(self._requests, call.caller, again, self._answered, self._failed)
-        run.go_on(call, outcome)
+        self.current_request = run = PendingRequest(
+            self._requests, call.caller, retry, self._respond, self._respond_with_error
+        )
+        run.resume_from_fast_path(call, outcome)
 
-    def _answer(self, request: list[bytes]) -> Answer | Later:
+    def _dispatch(self, request: list[bytes]) -> Response | DeferredResponse:
         name = self._command = request[0].upper()
-        if self.introduction.identity is None and name not in (b"AUTH", b"HELLO", b"QUIT"):
+        if self.handshake.identity is None and name not in (b"AUTH", b"HELLO", b"QUIT"):
             raise CommandError("NOAUTH Authentication required.")
-        if self._queued is not None and name not in _NOT_QUEUED:
-            return self._queue(self._queued, request)
-        own = _OWN.get(name)
-        if own is not None:
-            return own(self, request[1:])
-        if name in ASKED:
-            return self.introduction.handle_command(name, request[1:])
-        return self._begin(partial(execute, arguments=request))
+        if self._queued is not None and name not in _UNQUEUED_COMMANDS:
+            return self._queue_command(self._queued, request)
+        handler = _CONNECTION_COMMANDS.get(name)
+        if handler is not None:
+            return handler(self, request[1:])
+        if name in HANDSHAKE_COMMANDS:
+            return self.handshake.handle_command(name, request[1:])
+        return self._start_request(partial(execute_command, arguments=request))
 
-    def _begin(self, request: Request, done: Done | None = None) -> Later:
-        caller = self.introduction.caller
-        self.run = run = Run(self._requests, caller, request, done or self._answered, self._failed)
+    def _start_request(
+        self, request: Request, done: ReplyCallback | None = None
+    ) -> DeferredResponse:
+        caller = self.handshake.caller
+        self.current_request = run = PendingRequest(
+            self._requests, caller, request, done or self._respond, self._respond_with_error
+        )
         run.begin()
-        return LATER
+        return DEFERRED
 
-    def _failed(self, error: Exception) -> None:
-        self._answered(self._failure(error))
+    def _respond_with_error(self, error: Exception) -> None:
+        self._respond(self._to_error_reply(error))
 
-    def _failure(self, error: Exception) -> Failure:
+    def _to_error_reply(self, error: Exception) -> ErrorReply:
         if isinstance(error, CommandError):
             if self._queued is not None:
-                self._is_spoiled = True
-            return Failure(str(error))
+                self._has_queue_error = True
+            return ErrorReply(str(error))
         lines = traceback.format_tb(error.__traceback__)
         _log.error(
             "request_failed",
             error=type(error).__name__,
             traceback="".join(lines),
-            command=shown(self._command) if self._command.upper() in COMMANDS else "other",
+            command=format_argument(self._command)
+            if self._command.upper() in COMMANDS
+            else "other",
         )
-        return Failure(
+        return ErrorReply(
             "ERR internal error (see the node's log); whether the request took effect is unknown"
         )
 
     def _ping(self, arguments: list[bytes]) -> Reply:
-        if self._subscriptions and self.introduction.version == 2:
+        if self._subscriptions and self.handshake.version == 2:
             return [b"pong", *(arguments or [b""])]
-        return arguments[0] if arguments else Status("PONG")
+        return arguments[0] if arguments else StatusReply("PONG")
 
     def _quit(self, _arguments: list[bytes]) -> Reply:
         self.has_quit = True
         return OK
 
-    def _wait_for_signal(self, arguments: list[bytes]) -> Later:
+    def _wait_for_signal(self, arguments: list[bytes]) -> DeferredResponse:
         """Handle `BLPOP lock-signal:NAME seconds` by waiting for the lock to be free; 0 means no timeout."""
-        signal, seconds = exactly(arguments, 2, "blpop")
-        lock = lock_of(signal)
+        signal, seconds = require_argument_count(arguments, 2, "blpop")
+        lock = lock_of_signal(signal)
         if lock is None:
             raise CommandError(
                 "ERR this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
             )
-        key = visible_key(self.introduction.caller.identity, lock)
-        self._waiting = asyncio.create_task(self._wait(signal, key, _seconds(seconds)))
-        return LATER
+        key = require_readable_key(self.handshake.caller.identity, lock)
+        self._blpop_task = asyncio.create_task(
+            self._respond_when_free(signal, key, _parse_timeout(seconds))
+        )
+        return DEFERRED
 
-    async def _wait(self, signal: bytes, key: str, seconds: float | None) -> None:
-        is_free = await self._signals.wait(key, seconds, self._gone)
-        self._answered([signal, b"1"] if is_free else NO_ARRAY)
+    async def _respond_when_free(self, signal: bytes, key: str, seconds: float | None) -> None:
+        is_free = await self._notifier.wait(key, seconds, self._disconnected)
+        self._respond([signal, b"1"] if is_free else NULL_ARRAY)
 
-    def _subscribe(self, arguments: list[bytes]) -> Answer:
-        identity = self.introduction.caller.identity
-        channels = _at_least(arguments, 1, "subscribe")
-        return Several(self._subscriptions.add(channels, lambda lock: visible_key(identity, lock)))
+    def _subscribe(self, arguments: list[bytes]) -> Response:
+        identity = self.handshake.caller.identity
+        channels = _require_min_arguments(arguments, 1, "subscribe")
+        return PushSequence(
+            self._subscriptions.add(channels, lambda lock: require_readable_key(identity, lock))
+        )
 
-    def _unsubscribe(self, arguments: list[bytes]) -> Answer:
-        return Several(self._subscriptions.remove(arguments))
+    def _unsubscribe(self, arguments: list[bytes]) -> Response:
+        return PushSequence(self._subscriptions.remove(arguments))
 
     # -- scripts -----------------------------------------------------------------------------------------------------------
 
-    def _eval(self, arguments: list[bytes]) -> Later:
-        return self._evaluate(arguments, self._scripts.load(_at_least(arguments, 2, "eval")[0]))
+    def _eval(self, arguments: list[bytes]) -> DeferredResponse:
+        return self._start_script(
+            arguments, self._scripts.load(_require_min_arguments(arguments, 2, "eval")[0])
+        )
 
-    def _evalsha(self, arguments: list[bytes]) -> Later:
-        return self._evaluate(arguments, _at_least(arguments, 2, "evalsha")[0])
+    def _evalsha(self, arguments: list[bytes]) -> DeferredResponse:
+        return self._start_script(arguments, _require_min_arguments(arguments, 2, "evalsha")[0])
 
-    def _evaluate(self, arguments: list[bytes], digest: bytes) -> Later:
+    def _start_script(self, arguments: list[bytes], digest: bytes) -> DeferredResponse:
         script = self._scripts.find(digest)
-        count = integer(arguments[1])
+        count = parse_integer(arguments[1])
         if not 0 <= count <= len(arguments) - 2:
             raise CommandError(
                 "ERR Number of keys can't be greater than number of args, or negative"
             )
         keys, rest = arguments[2 : 2 + count], arguments[2 + count :]
-        return self._begin(partial(run_script, script, keys=keys, arguments=rest))
+        return self._start_request(partial(run_script, script, keys=keys, arguments=rest))
 
     def _script_command(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -240,12 +266,12 @@ class Client:
             case b"FLUSH", _:
                 self._scripts.flush()
                 return OK
-        raise CommandError(f"ERR SCRIPT {shown(option)} is not supported here")
+        raise CommandError(f"ERR SCRIPT {format_argument(option)} is not supported here")
 
     # -- transactions ------------------------------------------------------------------------------------------------------
 
-    def _watch(self, arguments: list[bytes]) -> Later:
-        names = _at_least(arguments, 1, "watch")
+    def _watch(self, arguments: list[bytes]) -> DeferredResponse:
+        names = _require_min_arguments(arguments, 1, "watch")
         if self._queued is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         if len(self._watched) + len(names) > WATCHED_KEYS_MAX:
@@ -253,9 +279,11 @@ class Client:
 
         def done(found: Reply) -> None:
             self._watched = {**cast("dict[bytes, int | None]", found), **self._watched}
-            self._answered(OK)
+            self._respond(OK)
 
-        return self._begin(lambda view: {name: _stands(view, name) for name in names}, done)
+        return self._start_request(
+            lambda view: {name: _key_version(view, name) for name in names}, done
+        )
 
     def _unwatch(self, _arguments: list[bytes]) -> Reply:
         self._watched = {}
@@ -264,16 +292,20 @@ class Client:
     def _multi(self, _arguments: list[bytes]) -> Reply:
         if self._queued is not None:
             raise CommandError("ERR MULTI calls can not be nested")
-        self._queued, self._is_spoiled = [], False
+        self._queued, self._has_queue_error = [], False
         return OK
 
-    def _queue(self, queued: list[list[bytes]], request: list[bytes]) -> Reply:
+    def _queue_command(self, queued: list[list[bytes]], request: list[bytes]) -> Reply:
         if request[0].upper() not in COMMANDS:
-            raise CommandError(f"ERR '{shown(request[0])}' cannot be used in a transaction here")
+            raise CommandError(
+                f"ERR '{format_argument(request[0])}' cannot be used in a transaction here"
+            )
         if len(queued) >= TRANSACTION_COMMANDS_MAX:
-            raise CommandError(f"ERR a transaction has at most {TRANSACTION_COMMANDS_MAX} requests; split it")
+            raise CommandError(
+                f"ERR a transaction has at most {TRANSACTION_COMMANDS_MAX} requests; split it"
+            )
         queued.append(request)
-        return Status("QUEUED")
+        return StatusReply("QUEUED")
 
     def _discard(self, _arguments: list[bytes]) -> Reply:
         if self._queued is None:
@@ -281,29 +313,29 @@ class Client:
         self._queued, self._watched = None, {}
         return OK
 
-    def _exec(self, _arguments: list[bytes]) -> Later:
+    def _exec(self, _arguments: list[bytes]) -> DeferredResponse:
         queued, watched = self._queued, self._watched
         if queued is None:
             raise CommandError("ERR EXEC without MULTI")
         self._queued, self._watched = None, {}
-        if self._is_spoiled:
+        if self._has_queue_error:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
 
-        def transaction(view: View) -> Reply:
-            if any(_stands(view, name) != before for name, before in watched.items()):
-                return NO_ARRAY
-            return [execute(view, request) for request in queued]
+        def transaction(view: KeyspaceView) -> Reply:
+            if any(_key_version(view, name) != before for name, before in watched.items()):
+                return NULL_ARRAY
+            return [execute_command(view, request) for request in queued]
 
-        return self._begin(transaction)
+        return self._start_request(transaction)
 
 
-def _stands(view: View, name: bytes) -> int | None:
+def _key_version(view: KeyspaceView, name: bytes) -> int | None:
     """Return the version of a key for WATCH: the fencing token of its hold, or None if the key is free."""
     lock = view.get(name)
     return None if lock is None else lock.fence or 0
 
 
-def _seconds(text: bytes) -> float | None:
+def _parse_timeout(text: bytes) -> float | None:
     """Parse a BLPOP timeout in seconds; 0 means no timeout and returns None."""
     digits = text.replace(b".", b"", 1)
     if not digits.isdigit() or len(digits) > 15:
@@ -311,29 +343,31 @@ def _seconds(text: bytes) -> float | None:
     return float(text) or None
 
 
-def _at_least(arguments: list[bytes], count: int, command: str) -> list[bytes]:
+def _require_min_arguments(arguments: list[bytes], count: int, command: str) -> list[bytes]:
     if len(arguments) < count:
         raise CommandError(f"ERR wrong number of arguments for '{command}' command")
     return arguments
 
 
-_OWN: Final[dict[bytes, Callable[[Client, list[bytes]], Answer | Later]]] = {
-    b"PING": Client._ping,
-    b"QUIT": Client._quit,
-    b"BLPOP": Client._wait_for_signal,
-    b"SUBSCRIBE": Client._subscribe,
-    b"UNSUBSCRIBE": Client._unsubscribe,
-    b"EVAL": Client._eval,
-    b"EVALSHA": Client._evalsha,
-    b"SCRIPT": Client._script_command,
-    b"WATCH": Client._watch,
-    b"UNWATCH": Client._unwatch,
-    b"MULTI": Client._multi,
-    b"DISCARD": Client._discard,
-    b"EXEC": Client._exec,
+_CONNECTION_COMMANDS: Final[
+    dict[bytes, Callable[[CommandDispatcher, list[bytes]], Response | DeferredResponse]]
+] = {
+    b"PING": CommandDispatcher._ping,
+    b"QUIT": CommandDispatcher._quit,
+    b"BLPOP": CommandDispatcher._wait_for_signal,
+    b"SUBSCRIBE": CommandDispatcher._subscribe,
+    b"UNSUBSCRIBE": CommandDispatcher._unsubscribe,
+    b"EVAL": CommandDispatcher._eval,
+    b"EVALSHA": CommandDispatcher._evalsha,
+    b"SCRIPT": CommandDispatcher._script_command,
+    b"WATCH": CommandDispatcher._watch,
+    b"UNWATCH": CommandDispatcher._unwatch,
+    b"MULTI": CommandDispatcher._multi,
+    b"DISCARD": CommandDispatcher._discard,
+    b"EXEC": CommandDispatcher._exec,
 }
 """The handlers of the commands that depend on connection state, such as transactions and subscriptions."""
 
-_NOT_QUEUED: Final = frozenset(
+_UNQUEUED_COMMANDS: Final = frozenset(
     {b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"QUIT", b"HELLO", b"AUTH"}
 )

@@ -11,7 +11,12 @@ from holdfast import wire
 from holdfast._version import __version__
 from holdfast_coordinator.access import EVERYBODY, Access, Identity, Right
 from holdfast_coordinator.http.auth.authentication import find
-from holdfast_coordinator.redis.commands import COMMANDS, exactly, integer, shown
+from holdfast_coordinator.redis.commands import (
+    COMMANDS,
+    format_argument,
+    parse_integer,
+    require_argument_count,
+)
 from holdfast_coordinator.redis.protocol import OK
 from holdfast_coordinator.redis.view import Caller, CommandError
 
@@ -24,7 +29,7 @@ REDIS_VERSION: Final = b"8.4.0"
 """The Redis version reported to clients; from 8.4 on they use SET IFEQ and DELEX instead of transactions."""
 
 
-class Introduction:
+class ClientHandshake:
     """The identity, client name and RESP version of one Redis connection.
 
     `certificate` is the verified TLS client certificate, if any. `node_count` is the size of the cluster.
@@ -35,34 +40,34 @@ class Introduction:
         access: Access | None,
         certificate: dict[str, object] | None,
         peer: str,
-        number: int,
-        nodes: int,
+        client_id: int,
+        node_count: int,
     ) -> None:
         self.identity = EVERYBODY if access is None else find(access, [], certificate)
         self.version = 2
         self._access = access
         self._peer = peer
-        self._number = number
-        self._nodes = nodes
+        self._client_id = client_id
+        self._node_count = node_count
         self._name = b""
         self._library = b""
-        self.known: Caller | None = None
+        self._cached_caller: Caller | None = None
         """The cached `caller`, or None after a command that may have changed it."""
 
     def handle_command(self, name: bytes, arguments: list[bytes]) -> Reply:
         """Run one of the `HANDSHAKE_COMMANDS` and return its reply, or raise `CommandError`."""
-        self.known = None
-        return ASKED[name](self, arguments)
+        self._cached_caller = None
+        return HANDSHAKE_COMMANDS[name](self, arguments)
 
     @property
     def caller(self) -> Caller:
         """The authenticated caller; raises `CommandError` before authentication."""
-        if self.known is None:
+        if self._cached_caller is None:
             if self.identity is None:
                 raise CommandError("NOAUTH Authentication required.")
             may_all = self.identity.may_all(Right.ACQUIRE)
-            self.known = Caller(self.identity, self._owner, may_all)
-        return self.known
+            self._cached_caller = Caller(self.identity, self._owner, may_all)
+        return self._cached_caller
 
     @property
     def _owner(self) -> str:
@@ -73,7 +78,7 @@ class Introduction:
         library = self._library.decode(errors="replace") or "Redis client"
         return f"{library} at {self._peer}"
 
-    def _hello(self, arguments: list[bytes]) -> Reply:
+    def _handle_hello(self, arguments: list[bytes]) -> Reply:
         version = self.version
         if arguments:
             if arguments[0] not in (b"2", b"3"):
@@ -86,7 +91,7 @@ class Introduction:
             if option == b"AUTH" and len(options) >= 2:
                 self._authenticate(options.pop(1), options.pop(0))
             elif option == b"SETNAME" and options:
-                name = _name(options.pop(0))
+                name = _validate_client_name(options.pop(0))
             else:
                 raise CommandError("ERR Syntax error in HELLO")
         if self.identity is None:
@@ -97,13 +102,13 @@ class Introduction:
             b"server": b"redis",
             b"version": REDIS_VERSION,
             b"proto": version,
-            b"id": self._number,
+            b"id": self._client_id,
             b"mode": b"standalone",
             b"role": b"master",
             b"modules": [],
         }
 
-    def _auth(self, arguments: list[bytes]) -> Reply:
+    def _handle_auth(self, arguments: list[bytes]) -> Reply:
         if not 1 <= len(arguments) <= 2:
             raise CommandError("ERR wrong number of arguments for 'auth' command")
         self._authenticate(arguments[-1], arguments[0] if len(arguments) == 2 else b"default")
@@ -120,16 +125,16 @@ class Introduction:
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
         self.identity = identity
 
-    def _echo(self, arguments: list[bytes]) -> Reply:
-        return exactly(arguments, 1, "echo")[0]
+    def _handle_echo(self, arguments: list[bytes]) -> Reply:
+        return require_argument_count(arguments, 1, "echo")[0]
 
-    def _select(self, arguments: list[bytes]) -> Reply:
+    def _handle_select(self, arguments: list[bytes]) -> Reply:
         """Accept SELECT for any database number; all databases share one lock table."""
-        if integer(exactly(arguments, 1, "select")[0]) < 0:
+        if parse_integer(require_argument_count(arguments, 1, "select")[0]) < 0:
             raise CommandError("ERR DB index is out of range")
         return OK
 
-    def _info(self, _arguments: list[bytes]) -> Reply:
+    def _handle_info(self, _arguments: list[bytes]) -> Reply:
         lines = [
             b"# Server",
             b"redis_version:" + REDIS_VERSION,
@@ -146,56 +151,58 @@ class Introduction:
         ]
         return b"\r\n".join(lines) + b"\r\n"
 
-    def _client(self, arguments: list[bytes]) -> Reply:
+    def _handle_client(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         match option, arguments[1:]:
             case b"ID", []:
-                return self._number
+                return self._client_id
             case b"GETNAME", []:
                 return self._name or None
             case b"SETNAME", [name]:
-                self._name = _name(name)
+                self._name = _validate_client_name(name)
                 return OK
             case b"SETINFO", [attribute, value]:
                 if attribute.upper() == b"LIB-NAME":
-                    self._library = _name(value)
+                    self._library = _validate_client_name(value)
                 return OK
             case b"NO-EVICT" | b"NO-TOUCH", [_]:
                 return OK
-        raise CommandError(f"ERR CLIENT {shown(option)} is not supported here")
+        raise CommandError(f"ERR CLIENT {format_argument(option)} is not supported here")
 
-    def _command(self, arguments: list[bytes]) -> Reply:
+    def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         if option == b"COUNT":
-            return len(COMMANDS) + len(ASKED)
+            return len(COMMANDS) + len(HANDSHAKE_COMMANDS)
         return {} if option == b"DOCS" else []
 
-    def _config(self, arguments: list[bytes]) -> Reply:
+    def _handle_config(self, arguments: list[bytes]) -> Reply:
         if arguments and arguments[0].upper() == b"GET":
             return {}
         raise CommandError("ERR CONFIG cannot change settings; edit cluster.yml instead")
 
-    def _wait(self, arguments: list[bytes]) -> Reply:
+    def _handle_wait(self, arguments: list[bytes]) -> Reply:
         """Handle WAIT by returning the number of followers in a quorum, which every write has already reached."""
-        exactly(arguments, 2, "wait")
-        return self._nodes // 2
+        require_argument_count(arguments, 2, "wait")
+        return self._node_count // 2
 
 
-def _name(text: bytes) -> bytes:
+def _validate_client_name(text: bytes) -> bytes:
     if len(text) > wire.CONTEXT_BYTES_MAX or not text.decode(errors="replace").isprintable():
-        raise CommandError(f"ERR a client name must be at most {wire.CONTEXT_BYTES_MAX} printable characters")
+        raise CommandError(
+            f"ERR a client name must be at most {wire.CONTEXT_BYTES_MAX} printable characters"
+        )
     return text
 
 
-ASKED: Final[dict[bytes, Callable[[Introduction, list[bytes]], Reply]]] = {
-    b"HELLO": Introduction._hello,
-    b"AUTH": Introduction._auth,
-    b"ECHO": Introduction._echo,
-    b"SELECT": Introduction._select,
-    b"INFO": Introduction._info,
-    b"CLIENT": Introduction._client,
-    b"COMMAND": Introduction._command,
-    b"CONFIG": Introduction._config,
-    b"WAIT": Introduction._wait,
+HANDSHAKE_COMMANDS: Final[dict[bytes, Callable[[ClientHandshake, list[bytes]], Reply]]] = {
+    b"HELLO": ClientHandshake._handle_hello,
+    b"AUTH": ClientHandshake._handle_auth,
+    b"ECHO": ClientHandshake._handle_echo,
+    b"SELECT": ClientHandshake._handle_select,
+    b"INFO": ClientHandshake._handle_info,
+    b"CLIENT": ClientHandshake._handle_client,
+    b"COMMAND": ClientHandshake._describe_commands,
+    b"CONFIG": ClientHandshake._handle_config,
+    b"WAIT": ClientHandshake._handle_wait,
 }
 """The handlers of the connection setup commands, by command name."""

@@ -18,43 +18,43 @@ if TYPE_CHECKING:
     from holdfast.table import Machine
     from holdfast_coordinator.node.types import NodePort
 
-LOOKS_PER_LEASE: Final = 24
+SCANS_PER_LEASE: Final = 24
 """Renewal scans per lease period: hourly for a lease of one day."""
 
-RENEWED_AT_ONCE: Final = 100
+RENEWAL_BATCH_SIZE: Final = 100
 """Number of renewals submitted together, which share one or two log entries."""
 
-LOOKED_AT_ONCE: Final = 1_000
+SCAN_BATCH_SIZE: Final = 1_000
 """Number of sessions scanned before yielding to the event loop, about 0.1 ms of work."""
 
 
-async def keep(node: NodePort, ttl_ms_max: int) -> None:
+async def run_renewal_loop(node: NodePort, ttl_ms_max: int) -> None:
     """Periodically renew all Redis locks without a TTL, until cancelled."""
     while True:
-        await asyncio.sleep(ttl_ms_max / 1000 / LOOKS_PER_LEASE)
-        await renew(node)
+        await asyncio.sleep(ttl_ms_max / 1000 / SCANS_PER_LEASE)
+        await renew_persistent_locks(node)
 
 
-async def renew(node: NodePort) -> None:
+async def renew_persistent_locks(node: NodePort) -> None:
     """Renew the Redis locks without a TTL that no node has renewed recently."""
     due = []
-    for session in await _without_end(node):
+    for session in await _find_persistent_sessions(node):
         machine = await node.whole()
-        if _is_due(machine, session):
+        if _is_renewal_due(machine, session):
             due.append(session)
-    for begin in range(0, len(due), RENEWED_AT_ONCE):
+    for begin in range(0, len(due), RENEWAL_BATCH_SIZE):
         # Outcomes are ignored: the next scan retries a failed renewal long before the lease expires.
-        batch = due[begin : begin + RENEWED_AT_ONCE]
+        batch = due[begin : begin + RENEWAL_BATCH_SIZE]
         await asyncio.gather(*(node.submit(RenewSession(session)) for session in batch))
 
 
-async def _without_end(node: NodePort) -> list[str]:
+async def _find_persistent_sessions(node: NodePort) -> list[str]:
     names = list((await node.whole()).state.sessions)
     found = []
-    for begin in range(0, len(names), LOOKED_AT_ONCE):
+    for begin in range(0, len(names), SCAN_BATCH_SIZE):
         machine = await node.whole()
         sessions, ttl_ms_max = machine.state.sessions, machine.state.limits.ttl_ms_max
-        for name in islice(names, begin, begin + LOOKED_AT_ONCE):
+        for name in islice(names, begin, begin + SCAN_BATCH_SIZE):
             session = sessions.get(name) if name.startswith(SESSION_PREFIX) else None
             if session is not None and session.ttl_ms >= ttl_ms_max:
                 found.append(name)
@@ -62,8 +62,8 @@ async def _without_end(node: NodePort) -> list[str]:
     return found
 
 
-def _is_due(machine: Machine, name: str) -> bool:
+def _is_renewal_due(machine: Machine, name: str) -> bool:
     session = machine.state.sessions.get(name)
     if session is None:
         return False
-    return remaining_of(machine.state, session) < session.ttl_ms * (1 - 2 / LOOKS_PER_LEASE)
+    return remaining_of(machine.state, session) < session.ttl_ms * (1 - 2 / SCANS_PER_LEASE)

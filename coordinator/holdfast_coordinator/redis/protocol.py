@@ -27,10 +27,10 @@ DISCARDED_BYTES_MAX: Final = 512 * 1024 * 1024
 DISCARDED_ARGUMENTS_MAX: Final = 1024 * 1024
 """Maximum argument count of an oversized request that is skipped without closing the connection."""
 
-_LENGTHS: Final = {length: b"$%d" % length for length in range(256)}
+_LENGTH_HEADERS: Final = {length: b"$%d" % length for length in range(256)}
 """Precomputed RESP length headers for short arguments; longer ones use the incremental parser."""
 
-_HTTP: Final = frozenset({b"POST", b"HOST:"})
+_HTTP_MARKERS: Final = frozenset({b"POST", b"HOST:"})
 """Words that reveal an HTTP request and close the connection, as in Redis.
 
 Otherwise a web page could make a browser send a request whose lines would run as commands.
@@ -41,60 +41,67 @@ class ProtocolError(Exception):
     """The input is not valid RESP; reply with an error and close the connection."""
 
 
-class SpeaksHttp(ProtocolError):
+class UnexpectedHttpRequest(ProtocolError):
     """An HTTP request arrived on the Redis port."""
 
     def __init__(self) -> None:
         super().__init__("this port speaks the protocol of Redis, not HTTP")
 
 
-class TooLarge(Exception):
+class RequestTooLarge(Exception):
     """A request exceeded the size limits and was discarded; reply with an error and keep the connection."""
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class StatusReply:
     """A RESP simple string reply, such as `OK`."""
 
     text: str
 
 
-OK: Final = Status("OK")
+OK: Final = StatusReply("OK")
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class ErrorReply:
     """A RESP error reply, whose text starts with an error code such as `ERR`."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Push:
+class PushMessage:
     """A RESP3 push message: a subscription confirmation or a published message."""
 
     items: list[Reply]
 
 
 @dataclass(frozen=True, slots=True)
-class Several:
+class PushSequence:
     """Multiple push messages that respond to one SUBSCRIBE or UNSUBSCRIBE."""
 
-    replies: list[Push]
+    replies: list[PushMessage]
 
 
-class NoArray:
+class NullArray:
     """The RESP null array, returned when BLPOP times out or a watched transaction aborts."""
 
 
-NO_ARRAY: Final = NoArray()
+NULL_ARRAY: Final = NullArray()
 
 Reply = (
-    int | bytes | Status | Failure | NoArray | list["Reply"] | dict["Reply", "Reply"] | None
+    int
+    | bytes
+    | StatusReply
+    | ErrorReply
+    | NullArray
+    | list["Reply"]
+    | dict["Reply", "Reply"]
+    | None
 )  # a dict is a map in RESP3, and an array of pairs in RESP2
 
 
-Answer = Reply | Push | Several
+Response = Reply | PushMessage | PushSequence
 
 
 class RequestReader:
@@ -104,7 +111,7 @@ class RequestReader:
         self._buffer = bytearray()
         self._position = 0
         self._arguments: list[bytes] = []
-        self._missing = 0
+        self._arguments_left = 0
         """The number of arguments of the current request that have not arrived yet."""
         self._length: int | None = None
         """The length of the argument being read, or None before its header."""
@@ -114,22 +121,26 @@ class RequestReader:
     @property
     def is_between_requests(self) -> bool:
         """Whether the buffer is empty and no request is partly parsed."""
-        return not self._missing and self._position == len(self._buffer)
+        return not self._arguments_left and self._position == len(self._buffer)
 
     @property
     def unread_bytes(self) -> int:
         """The number of buffered bytes that have not been parsed."""
         return len(self._buffer) - self._position
 
-    def only(self, data: bytes) -> list[bytes] | None:
+    def parse_single(self, data: bytes) -> list[bytes] | None:
         """Parse `data` if it is exactly one request and nothing is buffered; otherwise return None."""
-        if self._missing or self._position != len(self._buffer) or len(data) > ONE_READ_BYTES_MAX:
+        if (
+            self._arguments_left
+            or self._position != len(self._buffer)
+            or len(data) > ONE_READ_BYTES_MAX
+        ):
             return None
         parts = data.split(b"\r\n")
         arguments = parts[2::2]
         if not arguments or len(arguments) > ARGUMENTS_MAX or parts[0] != b"*%d" % len(arguments):
             return None
-        if parts[1:-1:2] != [*map(_LENGTHS.get, map(len, arguments))] or parts[-1]:
+        if parts[1:-1:2] != [*map(_LENGTH_HEADERS.get, map(len, arguments))] or parts[-1]:
             return None
         return arguments
 
@@ -146,35 +157,35 @@ class RequestReader:
             RequestTooLarge: The request was discarded. Parsing can continue.
             ProtocolError: The input is malformed.
         """
-        while not self._missing:
-            line = self._line()
+        while not self._arguments_left:
+            line = self._read_line()
             if line is None:
                 return None
             if line[:1] != b"*":
                 words = line.split()
-                if words and (words[0].upper() in _HTTP or words[-1].startswith(b"HTTP/")):
-                    raise SpeaksHttp
+                if words and (words[0].upper() in _HTTP_MARKERS or words[-1].startswith(b"HTTP/")):
+                    raise UnexpectedHttpRequest
                 if words:
                     return words
                 continue
-            self._missing = max(0, _number(line, DISCARDED_ARGUMENTS_MAX, "multibulk"))
-            self._is_too_large = self._missing > ARGUMENTS_MAX
-        while self._missing:
-            if not self._take_argument():
+            self._arguments_left = max(0, _parse_length(line, DISCARDED_ARGUMENTS_MAX, "multibulk"))
+            self._is_too_large = self._arguments_left > ARGUMENTS_MAX
+        while self._arguments_left:
+            if not self._read_argument():
                 return None
         arguments, self._arguments, self._size = self._arguments, [], 0
         if self._is_too_large:
-            raise TooLarge
+            raise RequestTooLarge
         return arguments
 
-    def _take_argument(self) -> bool:
+    def _read_argument(self) -> bool:
         if self._length is None:
-            line = self._line()
+            line = self._read_line()
             if line is None:
                 return False
             if line[:1] != b"$":
                 raise ProtocolError(f"Protocol error: expected '$', got {chr(line[0])!a}")
-            self._length = _number(line, DISCARDED_BYTES_MAX, "bulk")
+            self._length = _parse_length(line, DISCARDED_BYTES_MAX, "bulk")
             if self._length < 0:
                 raise ProtocolError("Protocol error: invalid bulk length")
             self._size += self._length
@@ -196,10 +207,10 @@ class RequestReader:
             self._arguments.append(bytes(self._buffer[begin:end]))
         self._position = end + 2
         self._length = None
-        self._missing -= 1
+        self._arguments_left -= 1
         return True
 
-    def _line(self) -> bytes | None:
+    def _read_line(self) -> bytes | None:
         end = self._buffer.find(b"\n", self._position, self._position + LINE_BYTES_MAX)
         if end < 0:
             if len(self._buffer) - self._position >= LINE_BYTES_MAX:
@@ -210,7 +221,7 @@ class RequestReader:
         return line or b" "
 
 
-def _number(line: bytes, maximum: int, what: str) -> int:
+def _parse_length(line: bytes, maximum: int, what: str) -> int:
     digits = line[1:]
     is_number = digits.removeprefix(b"-").isdigit() and len(digits) <= len(str(maximum)) + 1
     if not is_number or int(digits) > maximum:
@@ -218,47 +229,47 @@ def _number(line: bytes, maximum: int, what: str) -> int:
     return int(digits)
 
 
-def encode(reply: Answer, version: int) -> bytes:
+def encode_reply(reply: Response, version: int) -> bytes:
     """Encode a reply in RESP `version` 2 or 3."""
     if reply is OK:
         return b"+OK\r\n"
     if isinstance(reply, int):
         return b":%d\r\n" % reply
     out: list[bytes] = []
-    _write(reply, version, out)
+    _encode_into(reply, version, out)
     return b"".join(out)
 
 
-def _write(reply: Answer, version: int, out: list[bytes]) -> None:
+def _encode_into(reply: Response, version: int, out: list[bytes]) -> None:
     if reply is None:
         out.append(b"$-1\r\n" if version == 2 else b"_\r\n")
     elif isinstance(reply, bytes):
         out.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
     elif isinstance(reply, int):
         out.append(b":%d\r\n" % reply)
-    elif isinstance(reply, Status):
-        out.append(b"+%b\r\n" % _one_line(reply.text))
-    elif isinstance(reply, Failure):
-        out.append(b"-%b\r\n" % _one_line(reply.text))
-    elif isinstance(reply, NoArray):
+    elif isinstance(reply, StatusReply):
+        out.append(b"+%b\r\n" % _encode_single_line(reply.text))
+    elif isinstance(reply, ErrorReply):
+        out.append(b"-%b\r\n" % _encode_single_line(reply.text))
+    elif isinstance(reply, NullArray):
         out.append(b"*-1\r\n" if version == 2 else b"_\r\n")
-    elif isinstance(reply, Push):
+    elif isinstance(reply, PushMessage):
         out.append(b"%b%d\r\n" % (b"*" if version == 2 else b">", len(reply.items)))
         for each in reply.items:
-            _write(each, version, out)
-    elif isinstance(reply, Several):
+            _encode_into(each, version, out)
+    elif isinstance(reply, PushSequence):
         for message in reply.replies:
-            _write(message, version, out)
+            _encode_into(message, version, out)
     elif isinstance(reply, dict):
         out.append(b"*%d\r\n" % (2 * len(reply)) if version == 2 else b"%%%d\r\n" % len(reply))
         for key, value in reply.items():
-            _write(key, version, out)
-            _write(value, version, out)
+            _encode_into(key, version, out)
+            _encode_into(value, version, out)
     else:
         out.append(b"*%d\r\n" % len(reply))
         for each in reply:
-            _write(each, version, out)
+            _encode_into(each, version, out)
 
 
-def _one_line(text: str) -> bytes:
+def _encode_single_line(text: str) -> bytes:
     return " ".join(text.splitlines()).encode("utf-8", "replace")

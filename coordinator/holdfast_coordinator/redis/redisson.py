@@ -16,48 +16,50 @@ from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
-    from holdfast_coordinator.redis.view import View
+    from holdfast_coordinator.redis.view import KeyspaceView
 
-CHANNEL: Final = b"redisson_lock__channel:"
-LATCH: Final = b"redisson_unlock_latch:"
+CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
+LATCH_PREFIX: Final = b"redisson_unlock_latch:"
 
 
 def lock_of_channel(channel: bytes) -> bytes | None:
     """Return the lock name for a Redisson channel, or None for any other channel."""
-    if not channel.startswith(CHANNEL):
+    if not channel.startswith(CHANNEL_PREFIX):
         return None
-    name = channel[len(CHANNEL) :]
+    name = channel[len(CHANNEL_PREFIX) :]
     # Redisson wraps a name in braces unless it already contains some.
     return name[1:-1] if name[:1] == b"{" and name.find(b"}") == len(name) - 1 else name
 
 
-def increase(view: View, arguments: list[bytes]) -> Reply:
+def hash_increment(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HINCRBY key field count` by changing the hold count of a reentrant lock."""
-    name, field, by = arguments
+    name, field, increment = arguments
     lock = view.get(name)
-    entered = 0 if lock is None else _entered(lock.text, field)
-    if entered is None or not by.removeprefix(b"-").isdigit():
+    hold_count = 0 if lock is None else _parse_hold_count(lock.text, field)
+    if hold_count is None or not increment.removeprefix(b"-").isdigit():
         raise CommandError(
             "ERR this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
         )
-    entered += int(by)
-    view.set(name, b"%b (%d)" % (field, entered), None if lock is None else view.remaining_ms(name))
-    return entered
+    hold_count += int(increment)
+    view.set(
+        name, b"%b (%d)" % (field, hold_count), None if lock is None else view.remaining_ms(name)
+    )
+    return hold_count
 
 
-def get(view: View, arguments: list[bytes]) -> Reply:
+def hash_get(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HGET key field` by returning the owner's hold count, or None."""
     lock = view.get(arguments[0])
-    entered = None if lock is None else _entered(lock.text, arguments[1])
-    return None if entered is None else b"%d" % entered
+    hold_count = None if lock is None else _parse_hold_count(lock.text, arguments[1])
+    return None if hold_count is None else b"%d" % hold_count
 
 
-def exists(view: View, arguments: list[bytes]) -> Reply:
+def hash_exists(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HEXISTS key field` by returning 1 if `field` owns the lock."""
-    return int(get(view, arguments) is not None)
+    return int(hash_get(view, arguments) is not None)
 
 
-def _entered(text: bytes, field: bytes) -> int | None:
+def _parse_hold_count(text: bytes, field: bytes) -> int | None:
     """Parse the hold count from a lock's value; return None if `field` is not the owner."""
     owner, _, count = text.rpartition(b" ")
     digits = count[1:-1]

@@ -18,7 +18,7 @@ from holdfast.table.outcomes import Closed, Granted
 from holdfast_coordinator.node.applied_table import HalfApplied
 from holdfast_coordinator.node.batch_delay import Returning
 from holdfast_coordinator.node.types import Submission
-from holdfast_coordinator.redis import shortcuts
+from holdfast_coordinator.redis import fast_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,73 +29,73 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort, Unknown
     from holdfast_coordinator.redis.view import Caller
 
-GATHERED_MIN: Final = 8
+BATCH_SIZE_MIN: Final = 8
 """Minimum number of expected requests for which delaying a batch pays off."""
 
-GATHERED_SECONDS_MAX: Final = 0.02
+BATCH_DELAY_SECONDS_MAX: Final = 0.02
 """Maximum batch delay; a longer response latency indicates a leader election rather than load."""
 
 
-class Asking(Protocol):
+class FastPathConnection(Protocol):
     """The interface of a connection that queues requests for the fast path."""
 
-    asked: tuple[Caller, bytes] | None
+    queued_request: tuple[Caller, bytes] | None
     """The caller and raw bytes of the queued request, until the batch is parsed."""
 
-    def look(self) -> None:
+    def use_general_path(self) -> None:
         """Handle the queued request on the general path instead of the fast path."""
 
-    def on_submitted(self, call: Call) -> None:
+    def on_submitted(self, call: FastPathRequest) -> None:
         """Record that the queued request is being submitted to the log."""
 
-    def told(self, call: Call, answer: bytes) -> None:
+    def on_success(self, call: FastPathRequest, answer: bytes) -> None:
         """Send the encoded response to a successful fast-path request."""
 
-    def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
+    def on_failure(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Handle a fast-path request that was refused or has an unknown outcome."""
 
 
-class Call(Submission):
+class FastPathRequest(Submission):
     """A fast-path request in flight, completed by callback to avoid a task or future per request."""
 
-    __slots__ = ("began", "caller", "data", "is_answered", "stream", "together")
+    __slots__ = ("batcher", "caller", "data", "is_answered", "started_at", "stream")
 
-    began: float
+    started_at: float
     caller: Caller
     data: bytes
     """The raw request bytes, kept for a retry on the general path."""
-    stream: Asking
-    together: Together
+    stream: FastPathConnection
+    batcher: RequestBatcher
 
     def answer(self, outcome: Outcome | Unknown) -> None:
         """Pass the operation's outcome to the connection and record its latency."""
         self.is_answered = True
-        together = self.together
+        batcher = self.batcher
         if type(outcome) is Granted:
-            together.returning.count += 1
-            seconds = together.answer_seconds = together.metrics.now() - self.began
-            together.metrics.observe_granted(seconds)
-            self.stream.told(self, b"+OK\r\n")
+            batcher.returning.count += 1
+            seconds = batcher.latency_seconds = batcher.metrics.now() - self.started_at
+            batcher.metrics.observe_granted(seconds)
+            self.stream.on_success(self, b"+OK\r\n")
         elif type(outcome) is Closed and outcome.released:
-            together.returning.count += 1
-            self.stream.told(self, b":1\r\n")
+            batcher.returning.count += 1
+            self.stream.on_success(self, b":1\r\n")
         else:
-            self.stream.refused(self, outcome)
+            self.stream.on_failure(self, outcome)
 
     def abandon(self) -> None:
         """Abandon the request, so that a lock granted to it is released again."""
         if not self.is_answered:
             self.is_answered = True
             if type(self.operation) is Acquire:
-                metrics = self.together.metrics
-                metrics.observe_acquire("cancelled", metrics.now() - self.began)
-            self.together.node.abandon(self)
+                metrics = self.batcher.metrics
+                metrics.observe_acquire("cancelled", metrics.now() - self.started_at)
+            self.batcher.node.abandon(self)
 
 
 _new_call: Final = object.__new__
 
 
-class Together:
+class RequestBatcher:
     """The batcher that submits the concurrent Redis requests of one node together.
 
     `returning` counts the clients that just got a response and are expected to send again. `latency_seconds` is the latest
@@ -114,91 +114,93 @@ class Together:
         self.metrics: Final = metrics
         self._new_session = new_session
         self._is_release = is_release
-        self._asked: list[Asking] = []
+        self._candidates: list[FastPathConnection] = []
         """The connections with a queued request whose prefix matches the fast path."""
-        self._gathered: dict[str, list[Submission]] = {}
+        self._batches: dict[str, list[Submission]] = {}
         """The submissions of the current batch, by tenant."""
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._is_leaving = False
+        self._is_flushing = False
         """Whether a flush is in progress; new submissions then join it."""
         self.returning: Final = Returning()
-        self.answer_seconds = 0.0
+        self.latency_seconds = 0.0
 
-    def queue_fast_path(self, stream: Asking) -> None:
+    def queue_fast_path(self, stream: FastPathConnection) -> None:
         """Add a connection's unparsed request to the current batch."""
-        self._asked.append(stream)
+        self._candidates.append(stream)
         self._count += 1
         if self._timer is None or self._count >= self.returning.count:
-            self._begin_or_end()
+            self._schedule_or_flush()
 
     def submit(self, submission: Submission, tenant: str) -> None:
         """Add a submission from the general path to the current batch."""
-        gathered = self._gathered.get(tenant)
-        if gathered is None:
-            gathered = self._gathered[tenant] = []
-        gathered.append(submission)
+        batch = self._batches.get(tenant)
+        if batch is None:
+            batch = self._batches[tenant] = []
+        batch.append(submission)
         self._count += 1
-        if not self._is_leaving and (self._timer is None or self._count >= self.returning.count):
-            self._begin_or_end()
+        if not self._is_flushing and (self._timer is None or self._count >= self.returning.count):
+            self._schedule_or_flush()
 
-    def _begin_or_end(self) -> None:
+    def _schedule_or_flush(self) -> None:
         """Start the batch timer for the first request, or flush if no further requests are worth waiting for."""
         if self._timer is not None:
             self._timer.cancel()
-            self._submit_all()
-        elif self.returning.count < GATHERED_MIN:
-            self._submit_all()
+            self._flush()
+        elif self.returning.count < BATCH_SIZE_MIN:
+            self._flush()
         else:
-            seconds = min(self.answer_seconds, GATHERED_SECONDS_MAX)
-            self._timer = asyncio.get_running_loop().call_later(seconds, self._submit_all)
+            seconds = min(self.latency_seconds, BATCH_DELAY_SECONDS_MAX)
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._flush)
 
-    def _submit_all(self) -> None:
-        if self._asked:
-            self._is_leaving = True
+    def _flush(self) -> None:
+        if self._candidates:
+            self._is_flushing = True
             try:
-                self._look()
+                self._parse_candidates()
             finally:
-                self._is_leaving = False
+                self._is_flushing = False
         self.returning.came(self._count, has_waited=self._timer is not None)
-        tenants, self._gathered = self._gathered, {}
+        tenants, self._batches = self._batches, {}
         self._count, self._timer = 0, None
         for tenant, submissions in tenants.items():
-            wanted = [each for each in submissions if not each.abandoned]
-            if wanted:
-                self.node.submit_all(wanted, tenant)
+            live = [each for each in submissions if not each.abandoned]
+            if live:
+                self.node.submit_all(live, tenant)
 
-    def _look(self) -> None:
+    def _parse_candidates(self) -> None:
         """Turn the queued raw requests into submissions, returning those that need the general path to their connections."""
-        streams = [each for each in self._asked if each.asked is not None]
-        requests = [each.asked for each in streams if each.asked is not None]
-        self._count -= len(self._asked) - len(streams)
-        self._asked = []
+        streams = [each for each in self._candidates if each.queued_request is not None]
+        requests = [each.queued_request for each in streams if each.queued_request is not None]
+        self._count -= len(self._candidates) - len(streams)
+        self._candidates = []
         try:
             state = self.node.machine.state
         except HalfApplied:
             found: list[Operation | None] = [None] * len(requests)
         else:
-            found = shortcuts.operations(requests, state, self._is_release, self._new_session)
-        began, gathered = self.metrics.now(), self._gathered
+            found = fast_path.translate_requests(
+                requests, state, self._is_release, self._new_session
+            )
+        began, batch = self.metrics.now(), self._batches
         for stream, (caller, data), operation in zip(streams, requests, found, strict=True):
-            if operation is None or stream.asked is None:
+            if operation is None or stream.queued_request is None:
                 self._count -= 1
-                stream.look()
+                stream.use_general_path()
                 continue
             # Equivalent to `Submission(operation)`, without the cost of calling `__init__`.
-            call = _new_call(Call)
+            call = _new_call(FastPathRequest)
             call.operation = operation
             call.admitted_ns = call.sequence = 0
             call.abandoned = call.is_answered = False
-            call.began = began
+            call.started_at = began
             call.caller = caller
             call.data = data
             call.stream = stream
-            call.together = self
+            call.batcher = self
             stream.on_submitted(call)
             tenant = caller.identity.name or ""
-            if tenant in gathered:
-                gathered[tenant].append(call)
+            if tenant in batch:
+                batch[tenant].append(call)
             else:
-                gathered[tenant] = [call]
+                batch[tenant] = [call]

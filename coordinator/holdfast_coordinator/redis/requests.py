@@ -23,21 +23,21 @@ from holdfast_coordinator.http.server.rate_limits import ask_rates
 from holdfast_coordinator.node.applied_table import HalfApplied
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.protocol import Reply
-from holdfast_coordinator.redis.request_batcher import Together
-from holdfast_coordinator.redis.scripts import Scripts
-from holdfast_coordinator.redis.view import Caller, CommandError, View
+from holdfast_coordinator.redis.request_batcher import RequestBatcher
+from holdfast_coordinator.redis.scripts import ScriptCache
+from holdfast_coordinator.redis.view import Caller, CommandError, KeyspaceView
 
 if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.http.server.metrics import Metrics
     from holdfast_coordinator.http.server.rate_limits import Rates
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.redis.request_batcher import Call
+    from holdfast_coordinator.redis.request_batcher import FastPathRequest
 
-TRIES_MAX: Final = 10
+ATTEMPTS_MAX: Final = 10
 """Maximum attempts per request when other clients change the same lock concurrently."""
 
-_CHANGED: Final = frozenset(
+_CONFLICT_CODES: Final = frozenset(
     {
         Code.HELD,
         Code.NOT_HELD,
@@ -52,19 +52,19 @@ _CHANGED: Final = frozenset(
 
 _BARRIER: Final = Barrier()
 
-_NO_SUCCESS: Final = (Refused, Unknown)
+_FAILURE_TYPES: Final = (Refused, Unknown)
 
-Request = Callable[[View], Reply]
+Request = Callable[[KeyspaceView], Reply]
 """A Redis request as a function of a keyspace view; it may run several times."""
 
-Done = Callable[[Reply], object]
+ReplyCallback = Callable[[Reply], object]
 """A callback that receives the reply of a successful request."""
 
-Failed = Callable[[Exception], object]
+ErrorCallback = Callable[[Exception], object]
 """A callback that receives the `CommandError` or internal error of a failed request."""
 
 
-class Requests:
+class RequestContext:
     """The services shared by all Redis requests of a node; `new_session` generates an unguessable session id."""
 
     def __init__(
@@ -75,11 +75,11 @@ class Requests:
         self.rates: Final = rates
         self.has_rates: Final = bool(rates)
         self.new_session: Final = new_session
-        self.scripts: Final = Scripts()
-        self.together: Final = Together(node, metrics, new_session, self.scripts.is_release)
+        self.scripts: Final = ScriptCache()
+        self.batcher: Final = RequestBatcher(node, metrics, new_session, self.scripts.is_release)
 
 
-class Run(Submission):
+class PendingRequest(Submission):
     """One Redis request in flight on the general path, including its retries.
 
     After `begin`, either `on_reply` or `on_error` is called once, possibly synchronously. The same object is resubmitted
@@ -87,54 +87,59 @@ class Run(Submission):
     """
 
     __slots__ = (
-        "_began",
+        "_attempts",
         "_caller",
-        "_done",
-        "_failed",
+        "_context",
         "_is_fresh",
+        "_on_error",
+        "_on_reply",
         "_reply",
         "_request",
-        "_requests",
-        "_tries",
+        "_started_at",
         "_waiting",
         "is_answered",
     )
 
     def __init__(
-        self, requests: Requests, caller: Caller, request: Request, done: Done, failed: Failed
+        self,
+        context: RequestContext,
+        caller: Caller,
+        request: Request,
+        on_reply: ReplyCallback,
+        on_error: ErrorCallback,
     ) -> None:
         # `Submission.__init__` is inlined, because calling it would double the cost of this constructor.
         self.operation = _BARRIER
         self.admitted_ns = self.sequence = 0
         self.abandoned = False
         self.is_answered = True
-        self._requests = requests
+        self._context = context
         self._caller = caller
         self._request = request
-        self._done = done
-        self._failed = failed
-        self._tries = 0
+        self._on_reply = on_reply
+        self._on_error = on_error
+        self._attempts = 0
         self._is_fresh = False
         """Whether the local table has caught up since the request arrived, so that reads are linearizable."""
         self._reply: Reply = None
-        self._began = 0.0
+        self._started_at = 0.0
         self._waiting: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
         """Start an attempt, first waiting for a partly applied log entry to finish."""
         try:
-            is_done = self._ask()
+            is_done = self._run_attempt()
         except HalfApplied:
-            self._waiting = asyncio.create_task(self._begin_when_whole())
+            self._waiting = asyncio.create_task(self._begin_after_apply())
         except Exception as error:  # noqa: BLE001 - every error must reach the client
-            self._failed(error)
+            self._on_error(error)
         else:
             if is_done:
-                self._done(self._reply)
+                self._on_reply(self._reply)
 
-    def go_on(self, call: Call, outcome: Outcome | Unknown) -> None:
+    def resume_from_fast_path(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Take over a request whose first attempt failed on the fast path."""
-        self.operation, self._began = call.operation, call.began
+        self.operation, self._started_at = call.operation, call.started_at
         self.answer(outcome)
 
     def abandon(self) -> None:
@@ -143,45 +148,45 @@ class Run(Submission):
             self._waiting.cancel()
         if not self.is_answered:
             self.is_answered = True
-            self._observe("cancelled")
-            self._requests.node.abandon(self)
+            self._record_latency("cancelled")
+            self._context.node.abandon(self)
 
     def answer(self, outcome: Outcome | Unknown) -> None:
         """Handle the outcome of an attempt by replying, failing or retrying."""
         self.is_answered = True
-        self._requests.together.returning.count += 1
+        self._context.batcher.returning.count += 1
         if type(outcome) is Granted:
-            self._observe("granted")
-            self._done(self._reply)
+            self._record_latency("granted")
+            self._on_reply(self._reply)
             return
         if type(outcome) is Closed and outcome.released:
-            self._done(self._reply)
+            self._on_reply(self._reply)
             return
         wrote = self.operation is not _BARRIER
-        refusal = _refusal(outcome)
+        refusal = _extract_failure(outcome)
         if refusal is None:
             if wrote:
-                self._done(self._reply)
+                self._on_reply(self._reply)
                 return
         else:
             code = Code.UNKNOWN_OUTCOME if isinstance(refusal, Unknown) else refusal.code
-            self._observe(code)
-            if not _is_changed(refusal):
-                self._failed(_error(refusal, wrote=wrote))
+            self._record_latency(code)
+            if not _is_conflict(refusal):
+                self._on_error(_to_command_error(refusal, wrote=wrote))
                 return
         self._is_fresh = True
-        self._tries += 1
-        if self._tries < TRIES_MAX:
+        self._attempts += 1
+        if self._attempts < ATTEMPTS_MAX:
             asyncio.get_running_loop().call_soon(self.begin)
         else:
-            self._failed(
+            self._on_error(
                 CommandError("TRYAGAIN the lock kept changing concurrently; nothing was done")
             )
 
-    def _ask(self) -> bool:
+    def _run_attempt(self) -> bool:
         """Run the request and submit its write or a read barrier; return True if the reply is ready without either."""
-        requests = self._requests
-        view = View(requests.node.machine, self._caller, requests.new_session)
+        context = self._context
+        view = KeyspaceView(context.node.machine, self._caller, context.new_session)
         operation = None
         try:
             self._reply = self._request(view)
@@ -198,49 +203,49 @@ class Run(Submission):
 
     def _submit(self) -> None:
         """Submit the operation to the batcher, or raise `CommandError` if a rate limit is exceeded."""
-        requests = self._requests
+        context = self._context
         if type(self.operation) is Acquire:
-            self._began = requests.metrics.now()
-            if requests.has_rates:
-                self._ask_rates(self.operation)
+            self._started_at = context.metrics.now()
+            if context.has_rates:
+                self._check_rate_limits(self.operation)
         self.is_answered = False
-        requests.together.submit(self, self._caller.identity.name or "")
+        context.batcher.submit(self, self._caller.identity.name or "")
 
-    def _ask_rates(self, operation: Acquire) -> None:
-        requests = self._requests
+    def _check_rate_limits(self, operation: Acquire) -> None:
+        context = self._context
         try:
-            ask_rates(requests.rates, requests.node.machine, operation)
+            ask_rates(context.rates, context.node.machine, operation)
         except Problem as problem:
-            self._observe(problem.code)
+            self._record_latency(problem.code)
             raise CommandError(f"ERR {problem.detail}") from None
 
-    def _observe(self, outcome: str) -> None:
+    def _record_latency(self, outcome: str) -> None:
         if type(self.operation) is Acquire:
-            requests = self._requests
-            metrics = requests.metrics
-            seconds = requests.together.answer_seconds = metrics.now() - self._began
+            context = self._context
+            metrics = context.metrics
+            seconds = context.batcher.latency_seconds = metrics.now() - self._started_at
             metrics.observe_acquire(str(outcome), seconds)
 
-    async def _begin_when_whole(self) -> None:
-        await self._requests.node.whole()
+    async def _begin_after_apply(self) -> None:
+        await self._context.node.whole()
         self._waiting = None
         self.begin()
 
 
-def _refusal(outcome: Outcome | Unknown) -> Refused | Unknown | None:
+def _extract_failure(outcome: Outcome | Unknown) -> Refused | Unknown | None:
     """Return the failure in an outcome, or None; closing a session that held no lock counts as a failure."""
     if type(outcome) is Closed:
         return None if outcome.released else Refused(Code.NOT_HELD, "the lock was already released")
-    return outcome if isinstance(outcome, _NO_SUCCESS) else None
+    return outcome if isinstance(outcome, _FAILURE_TYPES) else None
 
 
-def _is_changed(refusal: Refused | Unknown) -> bool:
+def _is_conflict(refusal: Refused | Unknown) -> bool:
     if isinstance(refusal, Unknown):
         return False
-    return refusal.code in _CHANGED or refusal.field == "deadline_ms"
+    return refusal.code in _CONFLICT_CODES or refusal.field == "deadline_ms"
 
 
-def _error(refusal: Refused | Unknown, *, wrote: bool) -> CommandError:
+def _to_command_error(refusal: Refused | Unknown, *, wrote: bool) -> CommandError:
     """Convert a failed outcome to a Redis error, using the code LOADING where clients may safely retry."""
     if isinstance(refusal, Unknown) and wrote:
         return CommandError(

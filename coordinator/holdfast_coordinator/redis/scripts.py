@@ -13,15 +13,20 @@ import hashlib
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from holdfast_coordinator.redis.commands import execute, release
-from holdfast_coordinator.redis.lua.library import LIBRARY, library
-from holdfast_coordinator.redis.lua.syntax import Script, parse, run, words
-from holdfast_coordinator.redis.lua.values import Budget, LuaError, Table, Value, text_of
-from holdfast_coordinator.redis.protocol import Failure, NoArray, Reply, Status
+from holdfast_coordinator.redis.commands import execute_command, release_if_owner
+from holdfast_coordinator.redis.lua.library import LIBRARY_NAMES, build_library
+from holdfast_coordinator.redis.lua.syntax import (
+    Script,
+    compile_script,
+    normalize_tokens,
+    run_compiled,
+)
+from holdfast_coordinator.redis.lua.values import LuaError, StepBudget, Table, Value, coerce_string
+from holdfast_coordinator.redis.protocol import ErrorReply, NullArray, Reply, StatusReply
 from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.redis.view import View
+    from holdfast_coordinator.redis.view import KeyspaceView
 
 SCRIPTS_MAX: Final = 256
 """Capacity of a node's LRU script cache; a typical client uses three scripts."""
@@ -31,7 +36,7 @@ SCRIPT_BYTES_MAX: Final = 16 * 1024
 
 REPLY_DEPTH_MAX: Final = 8
 
-RELEASES: Final = (
+RELEASE_SCRIPTS: Final = (
     b"""if redis.call('get', KEYS[1]) == ARGV[1] then
         return redis.call('del', KEYS[1])
     else
@@ -46,77 +51,87 @@ RELEASES: Final = (
 )
 """The standard lock release scripts, from the Redis documentation and from redis-py."""
 
-_RELEASES: Final = frozenset({words(each) for each in RELEASES})
+_RELEASE_TOKENS: Final = frozenset({normalize_tokens(each) for each in RELEASE_SCRIPTS})
 
 
-class Kept(NamedTuple):
+class CachedScript(NamedTuple):
     """A compiled Lua script in the script cache."""
+
     script: Script
     is_release: bool
     """Whether the script is one of the standard lock release scripts."""
 
 
-class Scripts:
+class ScriptCache:
     """An LRU cache of compiled Lua scripts, keyed by SHA-1."""
+
     def __init__(self) -> None:
-        self._kept: OrderedDict[bytes, Kept] = OrderedDict()
+        self._cache: OrderedDict[bytes, CachedScript] = OrderedDict()
 
     def load(self, script: bytes) -> bytes:
         """Compile and cache a script and return its SHA-1, or raise `CommandError`."""
         digest = hashlib.sha1(script, usedforsecurity=False).hexdigest().encode()
-        if digest not in self._kept:
+        if digest not in self._cache:
             if len(script) > SCRIPT_BYTES_MAX:
-                raise CommandError(f"ERR the script has {len(script)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed")
+                raise CommandError(
+                    f"ERR the script has {len(script)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed"
+                )
             try:
-                self._kept[digest] = Kept(parse(script), words(script) in _RELEASES)
+                self._cache[digest] = CachedScript(
+                    compile_script(script), normalize_tokens(script) in _RELEASE_TOKENS
+                )
             except LuaError as error:
                 raise CommandError(f"ERR Error compiling script: {error}") from None
-            if len(self._kept) > SCRIPTS_MAX:
-                self._kept.popitem(last=False)
+            if len(self._cache) > SCRIPTS_MAX:
+                self._cache.popitem(last=False)
         return digest
 
     def has(self, digest: bytes) -> bool:
         """Return whether the script with this SHA-1 is cached."""
-        return digest.lower() in self._kept
+        return digest.lower() in self._cache
 
     def is_release(self, digest: bytes) -> bool:
         """Return whether the SHA-1 belongs to a cached standard release script."""
-        kept = self._kept.get(digest)
-        if kept is None or not kept.is_release:
+        cached = self._cache.get(digest)
+        if cached is None or not cached.is_release:
             return False
-        self._kept.move_to_end(digest)
+        self._cache.move_to_end(digest)
         return True
 
     def flush(self) -> None:
         """Remove all scripts from the cache."""
-        self._kept.clear()
+        self._cache.clear()
 
-    def find(self, digest: bytes) -> Kept:
+    def find(self, digest: bytes) -> CachedScript:
         """Return the cached script with this SHA-1, or raise a NOSCRIPT `CommandError`."""
         name = digest.lower()
-        if name not in self._kept:
+        if name not in self._cache:
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-        self._kept.move_to_end(name)
-        return self._kept[name]
+        self._cache.move_to_end(name)
+        return self._cache[name]
 
 
-def answer(kept: Kept, view: View, keys: list[bytes], arguments: list[bytes]) -> Reply:
+def run_script(
+    cached: CachedScript, view: KeyspaceView, keys: list[bytes], arguments: list[bytes]
+) -> Reply:
     """Run a cached script and return its reply; after a `CommandError` its writes are discarded."""
-    if kept.is_release and keys and arguments:
-        return release(view, keys[0], arguments[0])
-    return evaluate(kept.script, view, keys, arguments)
+    if cached.is_release and keys and arguments:
+        return release_if_owner(view, keys[0], arguments[0])
+    return interpret_script(cached.script, view, keys, arguments)
 
 
-def evaluate(script: Script, view: View, keys: list[bytes], arguments: list[bytes]) -> Reply:
+def interpret_script(
+    script: Script, view: KeyspaceView, keys: list[bytes], arguments: list[bytes]
+) -> Reply:
     """Interpret a Lua script against `view`; after a `CommandError` its writes are discarded."""
-    budget = Budget()
+    budget = StepBudget()
 
     def call(values: list[Value]) -> list[Value]:
         budget.spend(4)
         try:
-            return [_to_lua(_asked(view, values))]
+            return [_to_lua(_execute_redis_call(view, values))]
         except CommandError as error:
-            raise LuaError(str(error), _named(b"err", str(error))) from None
+            raise LuaError(str(error), _reply_table(b"err", str(error))) from None
 
     def protected_call(values: list[Value]) -> list[Value]:
         try:
@@ -130,22 +145,22 @@ def evaluate(script: Script, view: View, keys: list[bytes], arguments: list[byte
     redis.items |= {
         b"call": call,
         b"pcall": protected_call,
-        b"status_reply": lambda values: [_named(b"ok", _said(values))],
-        b"error_reply": lambda values: [_named(b"err", _said(values))],
+        b"status_reply": lambda values: [_reply_table(b"ok", _reply_text(values))],
+        b"error_reply": lambda values: [_reply_table(b"err", _reply_text(values))],
         b"replicate_commands": lambda _: [True],
     }
-    given = {} if script.names.isdisjoint(LIBRARY) else library(budget)
-    given |= {"redis": redis, "KEYS": Table([*keys]), "ARGV": Table([*arguments])}
+    global_values = {} if script.names.isdisjoint(LIBRARY_NAMES) else build_library(budget)
+    global_values |= {"redis": redis, "KEYS": Table([*keys]), "ARGV": Table([*arguments])}
     try:
-        return _to_reply(run(script, given, budget), 0)
+        return _to_reply(run_compiled(script, global_values, budget), 0)
     except LuaError as error:
-        said = error.value.get(b"err") if isinstance(error.value, Table) else None
-        if isinstance(said, bytes):
-            raise CommandError(said.decode(errors="replace")) from None
+        message = error.value.get(b"err") if isinstance(error.value, Table) else None
+        if isinstance(message, bytes):
+            raise CommandError(message.decode(errors="replace")) from None
         raise CommandError(f"ERR {error} (in a script)") from None
 
 
-def _asked(view: View, values: list[Value]) -> Reply:
+def _execute_redis_call(view: KeyspaceView, values: list[Value]) -> Reply:
     arguments = []
     for value in values:
         if isinstance(value, bytes):
@@ -157,40 +172,42 @@ def _asked(view: View, values: list[Value]) -> Reply:
     if not arguments:
         raise CommandError("ERR Please specify at least one argument for this redis lib call")
     if arguments[0].upper() == b"SELECT":
-        return Status("OK")
-    return execute(view, arguments)
+        return StatusReply("OK")
+    return execute_command(view, arguments)
 
 
-def _said(values: list[Value]) -> str:
-    text = text_of(values[0]) if values else None
+def _reply_text(values: list[Value]) -> str:
+    text = coerce_string(values[0]) if values else None
     if text is None:
         raise LuaError("redis.status_reply and redis.error_reply need a string argument")
     return text.decode(errors="replace")
 
 
-def _named(name: bytes, text: str) -> Table:
+def _reply_table(name: bytes, text: str) -> Table:
     table = Table()
     table.set(name, text.encode())
     return table
 
 
 def _to_lua(reply: Reply) -> Value:
-    if reply is None or isinstance(reply, NoArray):
+    if reply is None or isinstance(reply, NullArray):
         return False
     if isinstance(reply, int):
         return float(reply)
     if isinstance(reply, bytes):
         return reply
-    if isinstance(reply, Status):
-        return _named(b"ok", reply.text)
-    if isinstance(reply, Failure):
-        return _named(b"err", reply.text)
+    if isinstance(reply, StatusReply):
+        return _reply_table(b"ok", reply.text)
+    if isinstance(reply, ErrorReply):
+        return _reply_table(b"err", reply.text)
     return Table([_to_lua(each) for each in reply])
 
 
 def _to_reply(value: Value, depth: int) -> Reply:
     if depth > REPLY_DEPTH_MAX:
-        raise LuaError(f"the script returns tables nested too deeply; the limit is {REPLY_DEPTH_MAX}")
+        raise LuaError(
+            f"the script returns tables nested too deeply; the limit is {REPLY_DEPTH_MAX}"
+        )
     if value is None or value is False:
         return None
     if value is True:
@@ -202,7 +219,7 @@ def _to_reply(value: Value, depth: int) -> Reply:
     if isinstance(value, bytes):
         return value
     if isinstance(value, Table):
-        for name, kind in ((b"err", Failure), (b"ok", Status)):
+        for name, kind in ((b"err", ErrorReply), (b"ok", StatusReply)):
             text = value.get(name)
             if isinstance(text, bytes):
                 return kind(text.decode(errors="replace"))

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
 from holdfast_coordinator.http.server.connections import Guest, Listener, peer_of
-from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.handshake import Introduction
-from holdfast_coordinator.redis.lease_renewal import keep
-from holdfast_coordinator.redis.requests import Requests
-from holdfast_coordinator.redis.signals import Signals
-from holdfast_coordinator.redis.stream import Stream
+from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.handshake import ClientHandshake
+from holdfast_coordinator.redis.lease_renewal import run_renewal_loop
+from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.signals import ReleaseNotifier
+from holdfast_coordinator.redis.stream import RedisStream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +29,7 @@ BACKLOG: Final = 1024
 """The listen backlog of the Redis socket, the same as for HTTP."""
 
 
-IDS_AT_ONCE: Final = 64
+SESSION_ID_BATCH_SIZE: Final = 64
 """Session ids generated per `os.urandom` call; one system call per id would take a third of a request's time."""
 
 
@@ -41,15 +41,15 @@ class RedisServer:
     """The server for the Redis clients of one node; call `close` before the node stops."""
 
     def __init__(
-        self, requests: Requests, access: Access | None, nodes: int, ttl_ms_max: int
+        self, context: RequestContext, access: Access | None, nodes: int, ttl_ms_max: int
     ) -> None:
-        self._requests = requests
+        self._context = context
         self._access = access
         self._nodes = nodes
-        self._signals = Signals(requests.node)
-        self._numbers = itertools.count(1)
-        self._streams: set[Stream] = set()
-        self._keeper = asyncio.create_task(keep(requests.node, ttl_ms_max))
+        self._notifier = ReleaseNotifier(context.node)
+        self._client_ids = itertools.count(1)
+        self._streams: set[RedisStream] = set()
+        self._renewal_task = asyncio.create_task(run_renewal_loop(context.node, ttl_ms_max))
         self._listener: Listener | None = None
         self.port = 0
 
@@ -57,7 +57,7 @@ class RedisServer:
         self, http: HttpServer, host: str, port: int, certificate: ServerCertificate | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
-        self._listener = Listener(http.doors, self._connection, certificate)
+        self._listener = Listener(http.doors, self._create_stream, certificate)
         await self._listener.open(host, port, BACKLOG)
         self.port = self._listener.port
 
@@ -65,27 +65,27 @@ class RedisServer:
         """Stop listening and abort all connections; requests in progress may have taken effect."""
         if self._listener is not None:
             self._listener.close()
-        self._signals.stop()
+        self._notifier.stop()
         for stream in self._streams:
             stream.abort()
-        self._keeper.cancel()
-        await asyncio.gather(self._keeper, return_exceptions=True)
+        self._renewal_task.cancel()
+        await asyncio.gather(self._renewal_task, return_exceptions=True)
 
-    def _connection(self) -> Guest:
-        return Stream(self._begin, self._requests.together)
+    def _create_stream(self) -> Guest:
+        return RedisStream(self._create_dispatcher, self._context.batcher)
 
-    def _begin(self, stream: Stream) -> Client:
+    def _create_dispatcher(self, stream: RedisStream) -> CommandDispatcher:
         self._streams.add(stream)
-        stream.gone.add_done_callback(lambda _: self._streams.discard(stream))
+        stream.disconnected.add_done_callback(lambda _: self._streams.discard(stream))
         certificate = stream.transport.get_extra_info("peercert")
         peer = peer_of(stream.transport.get_extra_info("peername"))
-        number = next(self._numbers)
-        return Client(
-            self._requests,
-            self._signals,
-            Introduction(self._access, certificate, peer, number, self._nodes),
-            stream.gone,
-            stream.answered,
+        number = next(self._client_ids)
+        return CommandDispatcher(
+            self._context,
+            self._notifier,
+            ClientHandshake(self._access, certificate, peer, number, self._nodes),
+            stream.disconnected,
+            stream.respond,
             stream.send,
         )
 
@@ -105,8 +105,8 @@ async def start_redis(
 
     The server shares connection limits, tenant rate limits and metrics with `http`.
     """
-    requests = Requests(node, http.metrics, http.rates, _session_ids().__next__)
-    server = RedisServer(requests, access, nodes, machine_limits.ttl_ms_max)
+    context = RequestContext(node, http.metrics, http.rates, _generate_session_ids().__next__)
+    server = RedisServer(context, access, nodes, machine_limits.ttl_ms_max)
     try:
         await server.open(http, host, port, certificate)
     except OSError as error:
@@ -116,10 +116,10 @@ async def start_redis(
     return server
 
 
-def _session_ids() -> Iterator[str]:
+def _generate_session_ids() -> Iterator[str]:
     """Yield cryptographically random session ids."""
     digits = 2 * SESSION_ID_BYTES
     while True:
-        drawn = os.urandom(IDS_AT_ONCE * SESSION_ID_BYTES).hex()
+        drawn = os.urandom(SESSION_ID_BATCH_SIZE * SESSION_ID_BYTES).hex()
         for begin in range(0, len(drawn), digits):
             yield drawn[begin : begin + digits]

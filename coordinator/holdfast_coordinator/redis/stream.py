@@ -14,24 +14,24 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.protocol.wrong_port import refusal
 from holdfast_coordinator.http.server.connections import Guest
+from holdfast_coordinator.redis.fast_path import FAST_PATH_BYTES_MAX, FAST_PATH_PREFIXES
 from holdfast_coordinator.redis.protocol import (
-    Answer,
-    Failure,
+    ErrorReply,
     ProtocolError,
     RequestReader,
-    SpeaksHttp,
-    TooLarge,
-    encode,
+    RequestTooLarge,
+    Response,
+    UnexpectedHttpRequest,
+    encode_reply,
 )
-from holdfast_coordinator.redis.shortcuts import BEGINNINGS, BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import Unknown
-    from holdfast_coordinator.redis.connection import Client
-    from holdfast_coordinator.redis.request_batcher import Call, Together
+    from holdfast_coordinator.redis.connection import CommandDispatcher
+    from holdfast_coordinator.redis.request_batcher import FastPathRequest, RequestBatcher
     from holdfast_coordinator.redis.view import Caller
 
 READ_BYTES: Final = 16 * 1024
@@ -42,39 +42,41 @@ REQUESTS_PER_TURN: Final = 64
 REQUEST_SECONDS_MAX: Final = 10.0
 """Timeout for receiving the rest of a partial request, and for a new client to authenticate."""
 
-ANSWER_SECONDS_MAX: Final = 30.0
+RESPONSE_SECONDS_MAX: Final = 30.0
 """Timeout for a client to read its responses once the write buffer is full."""
 
 
-class Stream(asyncio.Protocol, Guest):
+class RedisStream(asyncio.Protocol, Guest):
     """The asyncio protocol of one Redis connection.
 
     `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.
     """
 
-    def __init__(self, begin: Callable[[Stream], Client], together: Together) -> None:
-        self._begin = begin
-        self._together = together
-        self._client = cast("Client", None)
-        self._requests = RequestReader()
+    def __init__(
+        self, create_dispatcher: Callable[[RedisStream], CommandDispatcher], batcher: RequestBatcher
+    ) -> None:
+        self._create_dispatcher = create_dispatcher
+        self._batcher = batcher
+        self._dispatcher = cast("CommandDispatcher", None)
+        self._reader = RequestReader()
         self._is_busy = False
         """Whether a request is in progress."""
-        self._is_piled = False
+        self._has_backlog = False
         """Whether buffered requests, an EOF or a full write buffer need handling after the current response."""
-        self._is_asking = False
+        self._is_dispatching = False
         """Whether the dispatcher is on the call stack, so that a response may arrive synchronously."""
-        self._is_full = False
+        self._is_write_paused = False
         """Whether the write buffer is full because the client reads too slowly."""
-        self._is_paused = False
-        self._is_over = False
+        self._is_read_paused = False
+        self._has_eof = False
         """Whether the client has closed its side of the connection."""
         self._caller: Caller | None = None
         """The caller while the connection is idle and eligible for the fast path, otherwise None."""
-        self.asked: tuple[Caller, bytes] | None = None
+        self.queued_request: tuple[Caller, bytes] | None = None
         """The caller and raw bytes of a request queued for the fast path, until the batch is parsed."""
-        self._late: asyncio.TimerHandle | None = None
-        self._stuck: asyncio.TimerHandle | None = None
-        self.gone: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._read_timer: asyncio.TimerHandle | None = None
+        self._write_timer: asyncio.TimerHandle | None = None
+        self.disconnected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.transport = cast("asyncio.Transport", None)
 
     # -- requests and responses --------------------------------------------------------------------------------------------
@@ -82,188 +84,197 @@ class Stream(asyncio.Protocol, Guest):
     def data_received(self, data: bytes) -> None:
         """Queue received bytes for the fast path if they qualify, or else parse them normally."""
         caller = self._caller
-        if caller is not None and len(data) <= BYTES_MAX and data.startswith(BEGINNINGS):
-            self._caller, self.asked = None, (caller, data)
-            self._together.queue_fast_path(self)
+        if (
+            caller is not None
+            and len(data) <= FAST_PATH_BYTES_MAX
+            and data.startswith(FAST_PATH_PREFIXES)
+        ):
+            self._caller, self.queued_request = None, (caller, data)
+            self._batcher.queue_fast_path(self)
         else:
             self._receive(data)
 
-    def on_submitted(self, call: Call) -> None:
+    def on_submitted(self, call: FastPathRequest) -> None:
         """Mark the connection busy, because its fast-path request is being submitted."""
-        self.asked, self._is_busy = None, True
-        self._client.run = call
+        self.queued_request, self._is_busy = None, True
+        self._dispatcher.current_request = call
 
-    def told(self, call: Call, answer: bytes) -> None:
+    def on_success(self, call: FastPathRequest, response: bytes) -> None:
         """Send the encoded response to a successful fast-path request."""
         self._is_busy = False
-        if not self.gone.done():
-            self.transport.write(answer)
-        if self._is_piled:
-            asyncio.get_running_loop().call_soon(self._go_on)
+        if not self.disconnected.done():
+            self.transport.write(response)
+        if self._has_backlog:
+            asyncio.get_running_loop().call_soon(self._process_buffer)
         else:
             self._caller = call.caller
 
-    def refused(self, call: Call, outcome: Outcome | Unknown) -> None:
+    def on_failure(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Hand a failed fast-path request to the dispatcher for a retry or an error reply."""
-        self._client.refused(call, outcome)
+        self._dispatcher.retry_fast_path_request(call, outcome)
 
-    def look(self) -> None:
+    def use_general_path(self) -> None:
         """Handle the queued request, if any, on the general path instead of the fast path."""
-        if self.asked is not None:
-            data, self.asked = self.asked[1], None
+        if self.queued_request is not None:
+            data, self.queued_request = self.queued_request[1], None
             self._receive(data)
 
-    def _look_closely(self) -> None:
+    def _disable_fast_path(self) -> None:
         """Disable the fast path until the connection is idle again, taking back any queued request."""
         self._caller = None
-        self.look()
+        self.use_general_path()
 
     def _receive(self, data: bytes) -> None:
-        self._look_closely()
-        if not (self._is_busy or self._is_full):
-            request = self._requests.only(data)
+        self._disable_fast_path()
+        if not (self._is_busy or self._is_write_paused):
+            request = self._reader.parse_single(data)
             if request is not None:
-                self._is_busy = self._is_asking = True
-                self._client.ask(request)
-                self._is_asking = False
-                if self._late is not None or self._client.has_quit:
-                    self._go_on()
+                self._is_busy = self._is_dispatching = True
+                self._dispatcher.handle_request(request)
+                self._is_dispatching = False
+                if self._read_timer is not None or self._dispatcher.has_quit:
+                    self._process_buffer()
                 elif not self._is_busy:
-                    self._rest()
+                    self._enable_fast_path()
                 return
-        self._requests.feed(data)
-        self._go_on()
+        self._reader.feed(data)
+        self._process_buffer()
 
-    def answered(self, answer: Answer) -> None:
+    def respond(self, response: Response) -> None:
         """Send the response to the current request and schedule the next request."""
         self._is_busy = False
-        if not self.gone.done():
-            self.transport.write(encode(answer, self._client.introduction.version))
-        if self._is_asking:
+        if not self.disconnected.done():
+            self.transport.write(encode_reply(response, self._dispatcher.handshake.version))
+        if self._is_dispatching:
             return
-        if self._is_piled:
-            asyncio.get_running_loop().call_soon(self._go_on)
+        if self._has_backlog:
+            asyncio.get_running_loop().call_soon(self._process_buffer)
         else:
-            self._rest()
+            self._enable_fast_path()
 
-    def _rest(self) -> None:
+    def _enable_fast_path(self) -> None:
         """Enable the fast path on an idle connection, if its client is eligible."""
-        self._caller = None if self._is_full else self._client.ordinary
+        self._caller = None if self._is_write_paused else self._dispatcher.fast_path_caller
 
-    def send(self, answer: Answer) -> None:
+    def send(self, response: Response) -> None:
         """Write a message without completing the current request, such as a subscription message."""
-        if not self.gone.done():
-            self.transport.write(encode(answer, self._client.introduction.version))
+        if not self.disconnected.done():
+            self.transport.write(encode_reply(response, self._dispatcher.handshake.version))
 
-    def _go_on(self) -> None:
+    def _process_buffer(self) -> None:
         """Process buffered requests until one has to wait or the write buffer is full."""
         for _ in range(REQUESTS_PER_TURN):
-            if not self._takes_next():
+            if not self._start_next_request():
                 has_more = False
                 break
         else:
             has_more = True
-            asyncio.get_running_loop().call_soon(self._go_on)
-        if self.gone.done():
+            asyncio.get_running_loop().call_soon(self._process_buffer)
+        if self.disconnected.done():
             return
-        self._is_piled = self._requests.unread_bytes > 0 or self._is_over or self._is_full
-        is_waiting = self._is_busy or self._is_full
-        if self._client.has_quit or (self._is_over and not (is_waiting or has_more)):
+        self._has_backlog = self._reader.unread_bytes > 0 or self._has_eof or self._is_write_paused
+        is_waiting = self._is_busy or self._is_write_paused
+        if self._dispatcher.has_quit or (self._has_eof and not (is_waiting or has_more)):
             self.transport.close()
             return
-        self._read_on(is_paused=is_waiting or has_more)
+        self._update_backpressure(is_paused=is_waiting or has_more)
         if not has_more:
-            self._expect(is_waiting=is_waiting)
-            if not is_waiting and self._requests.is_between_requests:
-                self._rest()
+            self._update_read_timeout(is_waiting=is_waiting)
+            if not is_waiting and self._reader.is_between_requests:
+                self._enable_fast_path()
 
-    def _takes_next(self) -> bool:
+    def _start_next_request(self) -> bool:
         """Start the next buffered request if possible, and return whether one was consumed."""
-        if self._is_busy or self._is_full or self._client.has_quit or self.gone.done():
+        if (
+            self._is_busy
+            or self._is_write_paused
+            or self._dispatcher.has_quit
+            or self.disconnected.done()
+        ):
             return False
         try:
-            request = self._requests.next()
-        except TooLarge:
+            request = self._reader.next()
+        except RequestTooLarge:
             detail = "the request is larger than the size limit of this port and was not run"
-            self.send(Failure(f"ERR {detail}"))
+            self.send(ErrorReply(f"ERR {detail}"))
             return True
-        except SpeaksHttp:
+        except UnexpectedHttpRequest:
             self.transport.write(refusal("clients of Redis"))
-            self._client.has_quit = True
+            self._dispatcher.has_quit = True
             return False
         except ProtocolError as error:
-            self.send(Failure(f"ERR {error}"))
-            self._client.has_quit = True
+            self.send(ErrorReply(f"ERR {error}"))
+            self._dispatcher.has_quit = True
             return False
         if request is None:
             return False
-        self._is_busy = self._is_asking = True
-        self._client.ask(request)
-        self._is_asking = False
+        self._is_busy = self._is_dispatching = True
+        self._dispatcher.handle_request(request)
+        self._is_dispatching = False
         return True
 
-    def _read_on(self, *, is_paused: bool) -> None:
-        is_paused = is_paused and self._requests.unread_bytes > READ_BYTES
-        if is_paused != self._is_paused:
-            self._is_paused = is_paused
+    def _update_backpressure(self, *, is_paused: bool) -> None:
+        is_paused = is_paused and self._reader.unread_bytes > READ_BYTES
+        if is_paused != self._is_read_paused:
+            self._is_read_paused = is_paused
             if is_paused:
                 self.transport.pause_reading()
             else:
                 self.transport.resume_reading()
 
-    def _expect(self, *, is_waiting: bool) -> None:
+    def _update_read_timeout(self, *, is_waiting: bool) -> None:
         """Arm the read timeout while a request is incomplete or the client is unauthenticated; otherwise cancel it."""
-        is_known = self._client.introduction.identity is not None
-        if is_waiting or (is_known and self._requests.is_between_requests):
-            if self._late is not None:
-                self._late.cancel()
-                self._late = None
-        elif self._late is None:
+        is_authenticated = self._dispatcher.handshake.identity is not None
+        if is_waiting or (is_authenticated and self._reader.is_between_requests):
+            if self._read_timer is not None:
+                self._read_timer.cancel()
+                self._read_timer = None
+        elif self._read_timer is None:
             loop = asyncio.get_running_loop()
-            self._late = loop.call_later(REQUEST_SECONDS_MAX, self.abort)
+            self._read_timer = loop.call_later(REQUEST_SECONDS_MAX, self.abort)
 
     # -- the connection ----------------------------------------------------------------------------------------------------
 
     def abort(self) -> None:
         """Close the connection immediately and cancel the request in progress."""
-        self.asked = None
-        self._client.end()
+        self.queued_request = None
+        self._dispatcher.cancel_request()
         self.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Create the connection's dispatcher and start the authentication timeout."""
         self.was_made = True
         self.transport = cast("Any", transport)
-        self._client = self._begin(self)
-        self._expect(is_waiting=False)
-        self._rest()
+        self._dispatcher = self._create_dispatcher(self)
+        self._update_read_timeout(is_waiting=False)
+        self._enable_fast_path()
 
     def eof_received(self) -> bool:
         """Finish the requests already received after a half-close; a TLS connection closes at once."""
-        self._is_over = True
-        self._look_closely()
-        self._client.wait_no_more()
-        self._go_on()
+        self._has_eof = True
+        self._disable_fast_path()
+        self._dispatcher.cancel_blpop()
+        self._process_buffer()
         return self.transport.get_extra_info("sslcontext") is None
 
     def pause_writing(self) -> None:
         """Stop starting requests and arm the write timeout, because the write buffer is full."""
-        self._is_full = self._is_piled = True
-        self._look_closely()
-        self._stuck = asyncio.get_running_loop().call_later(ANSWER_SECONDS_MAX, self.abort)
+        self._is_write_paused = self._has_backlog = True
+        self._disable_fast_path()
+        self._write_timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS_MAX, self.abort)
 
     def resume_writing(self) -> None:
         """Cancel the write timeout and continue with the buffered requests."""
-        self._is_full = False
-        if self._stuck is not None:
-            self._stuck.cancel()
-            self._stuck = None
-        self._go_on()
+        self._is_write_paused = False
+        if self._write_timer is not None:
+            self._write_timer.cancel()
+            self._write_timer = None
+        self._process_buffer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timeouts and free the connection's slot."""
-        for timer in (self._late, self._stuck):
+        for timer in (self._read_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()
-        self.gone.set_result(None)
+        self.disconnected.set_result(None)
         self.left()

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.redis.protocol import Push
+from holdfast_coordinator.redis.protocol import PushMessage
 from holdfast_coordinator.redis.redisson import lock_of_channel
 from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.redis.signals import Signals
+    from holdfast_coordinator.redis.signals import ReleaseNotifier
 
 CHANNELS_MAX: Final = 64
 """Maximum subscribed channels per connection."""
@@ -29,21 +29,24 @@ class Subscriptions:
     """The channel subscriptions of one Redis connection; `send` writes a push message to its client."""
 
     def __init__(
-        self, signals: Signals, gone: asyncio.Future[None], send: Callable[[Push], object]
+        self,
+        notifier: ReleaseNotifier,
+        disconnected: asyncio.Future[None],
+        send: Callable[[PushMessage], object],
     ) -> None:
-        self._signals = signals
-        self._gone = gone
+        self._notifier = notifier
+        self._disconnected = disconnected
         self._send = send
         self._keys: dict[bytes, str] = {}
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
 
-        self.is_due = False
+        self.has_new_channels = False
         """Whether channels were added whose notifications must start after the confirmations are sent."""
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def add(self, channels: list[bytes], key_of: Callable[[bytes], str]) -> list[Push]:
+    def add(self, channels: list[bytes], key_of: Callable[[bytes], str]) -> list[PushMessage]:
         """Subscribe to `channels` and return one confirmation for each.
 
         `key_of` maps a lock name to its key, and raises `CommandError` if the caller may not read it.
@@ -58,31 +61,31 @@ class Subscriptions:
             keys[channel] = key_of(lock)
         if len(self._keys | keys) > CHANNELS_MAX:
             raise CommandError(f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels")
-        answers = []
+        confirmations = []
         for channel, key in keys.items():
             self._keys[channel] = key
-            answers.append(Push([b"subscribe", channel, len(self._keys)]))
-        self.is_due = True
-        return answers
+            confirmations.append(PushMessage([b"subscribe", channel, len(self._keys)]))
+        self.has_new_channels = True
+        return confirmations
 
-    def remove(self, channels: list[bytes]) -> list[Push]:
+    def remove(self, channels: list[bytes]) -> list[PushMessage]:
         """Unsubscribe from `channels`, or from all if the list is empty, and return the confirmations."""
-        answers = []
+        confirmations = []
         for channel in channels or list(self._keys):
             self._keys.pop(channel, None)
             task = self._tasks.pop(channel, None)
             if task is not None:
                 task.cancel()
-            answers.append(Push([b"unsubscribe", channel, len(self._keys)]))
-        return answers or [Push([b"unsubscribe", None, 0])]
+            confirmations.append(PushMessage([b"unsubscribe", channel, len(self._keys)]))
+        return confirmations or [PushMessage([b"unsubscribe", None, 0])]
 
     def start_notifications(self) -> None:
         """Start notifications for new channels; call this after their confirmations were sent."""
-        self.is_due = False
+        self.has_new_channels = False
         for channel, key in self._keys.items():
             if channel not in self._tasks:
-                self._tasks[channel] = asyncio.create_task(self._tell(channel, key))
+                self._tasks[channel] = asyncio.create_task(self._notify_when_free(channel, key))
 
-    async def _tell(self, channel: bytes, key: str) -> None:
-        while await self._signals.wait(key, None, self._gone):
-            self._send(Push([b"message", channel, UNLOCKED]))
+    async def _notify_when_free(self, channel: bytes, key: str) -> None:
+        while await self._notifier.wait(key, None, self._disconnected):
+            self._send(PushMessage([b"message", channel, UNLOCKED]))

@@ -42,10 +42,10 @@ if TYPE_CHECKING:
 SESSION_PREFIX: Final = "redis:"
 """The session id prefix of locks acquired through the Redis port."""
 
-OF_ANOTHER_KIND: Final = b"(held by a Holdfast client)"
+FOREIGN_LOCK_VALUE: Final = b"(held by a Holdfast client)"
 """The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
 
-BASE64: Final = "base64:"
+BASE64_PREFIX: Final = "base64:"
 """The prefix that marks a stored lock value as base64-encoded."""
 
 
@@ -61,7 +61,7 @@ class Caller(Value, frozen=True):
     may_all: bool = False
 
 
-class Lock(Value, frozen=True):
+class KeyState(Value, frozen=True):
     """The state of a held key as a Redis client sees it.
 
     `remaining_ms` is None without a TTL. `hold` is None if the lock was not acquired through the Redis port.
@@ -74,7 +74,7 @@ class Lock(Value, frozen=True):
     deadline_ms: int | None = None
 
 
-class View:
+class KeyspaceView:
     """The keys as one attempt of a Redis request sees them, with its buffered writes.
 
     `new_session` generates an unguessable session id.
@@ -86,57 +86,59 @@ class View:
         self._new_session = new_session
         self._visible: dict[bytes, str] = {}
         """The decoded keys that have passed the read permission check, by raw name."""
-        self._before: dict[str, Lock | None] = {}
-        self._now: dict[str, Lock | None] = {}
+        self._original: dict[str, KeyState | None] = {}
+        self._current: dict[str, KeyState | None] = {}
         self._written: dict[str, None] = {}
-        self._has_read_time = False
+        self._has_read_ttl = False
 
     @property
     def has_read(self) -> bool:
         """Whether the request has read the lock table."""
-        return bool(self._before)
+        return bool(self._original)
 
     # -- reads and writes --------------------------------------------------------------------------------------------------
 
-    def get(self, name: bytes) -> Lock | None:
+    def get(self, name: bytes) -> KeyState | None:
         """Return the state of a key including buffered writes, or None if the key is free."""
         key = self._visible.get(name)
         if key is None:
             caller = self._caller
-            key = _key(name) if caller.may_all else visible_key(caller.identity, name)
+            key = (
+                _decode_key(name) if caller.may_all else require_readable_key(caller.identity, name)
+            )
             self._visible[name] = key
-        return self._now[key] if key in self._now else self._look(key)
+        return self._current[key] if key in self._current else self._load_key(key)
 
     def remaining_ms(self, name: bytes) -> int | None:
         """Return the remaining TTL of a key, or None if the key is free or has no TTL."""
-        self._has_read_time = True
+        self._has_read_ttl = True
         lock = self.get(name)
         return None if lock is None else lock.remaining_ms
 
     def set(self, name: bytes, text: bytes, ttl_ms: int | None) -> None:
         """Set a key's value and TTL (None for no expiry), replacing its current Redis holder."""
-        key = self._may_write(name)
-        lock = self._now[key]
+        key = self._load_for_write(name)
+        lock = self._current[key]
         if lock is None:
             try:
                 fields.new_key("key", key)
             except Problem as problem:
                 raise CommandError(f"ERR {problem.detail}") from None
-        owner_and_context(text, "")  # rejects a value that is too long to store
+        encode_lock_value(text, "")  # rejects a value that is too long to store
         hold = None if lock is None else lock.hold
-        self._write(key, Lock(text, self._within_limits(ttl_ms), hold=hold))
+        self._write(key, KeyState(text, self._clamp_ttl(ttl_ms), hold=hold))
 
     def expire(self, name: bytes, ttl_ms: int | None) -> None:
         """Set the TTL of a held key; None removes its expiry."""
-        key = self._may_write(name)
-        lock = self._now[key]
+        key = self._load_for_write(name)
+        lock = self._current[key]
         if lock is not None:
-            self._write(key, replace(lock, remaining_ms=self._within_limits(ttl_ms)))
+            self._write(key, replace(lock, remaining_ms=self._clamp_ttl(ttl_ms)))
 
     def delete(self, name: bytes) -> bool:
         """Delete a key and return whether it was held."""
-        key = self._may_write(name)
-        if self._now[key] is None:
+        key = self._load_for_write(name)
+        if self._current[key] is None:
             return False
         self._write(key, None)
         return True
@@ -145,121 +147,121 @@ class View:
 
     def build_operation(self) -> Operation | None:
         """Return the buffered writes as one operation, or None; raise `CommandError` if they span several locks."""
-        before, now = self._before, self._now
-        keys = tuple([key for key in self._written if before[key] or now[key]])
+        before, current = self._original, self._current
+        keys = tuple([key for key in self._written if before[key] or current[key]])
         if not keys:
             return None
-        first, lock = before[keys[0]], now[keys[0]]
+        first, lock = before[keys[0]], current[keys[0]]
         hold = None if first is None else first.hold
         if len(keys) > 1 and not self._is_one_lock(keys, hold, lock):
             raise CommandError(
                 "ERR one request changes one lock: set free keys to the same value and TTL, or change the keys of a "
-"single lock; send a separate request for each lock"
+                "single lock; send a separate request for each lock"
             )
         if hold is None:
-            return None if lock is None else self._acquire(keys, lock)
+            return None if lock is None else self._build_acquire(keys, lock)
         if hold.keys != keys and set(hold.keys) != set(keys):
             raise CommandError(
                 "ERR this lock was taken together with other keys; change or delete all of them in one request"
             )
         if lock is None:
             return CloseSession(hold.session)
-        ttl_ms = self._ttl_ms(lock)
+        ttl_ms = self._lease_ms(lock)
         if first is not None and first.text != lock.text:
             successor = SESSION_PREFIX + self._new_session()
-            owner, context = owner_and_context(lock.text, self._caller.owner)
+            owner, context = encode_lock_value(lock.text, self._caller.owner)
             return ReplaceHold(hold.session, hold.token, successor, ttl_ms, owner, context)
-        deadline_ms = first.deadline_ms if first is not None and self._has_read_time else None
+        deadline_ms = first.deadline_ms if first is not None and self._has_read_ttl else None
         return SetLease(hold.session, hold.token, ttl_ms, deadline_ms)
 
-    def _is_one_lock(self, keys: tuple[str, ...], hold: Hold | None, lock: Lock | None) -> bool:
+    def _is_one_lock(self, keys: tuple[str, ...], hold: Hold | None, lock: KeyState | None) -> bool:
         """Return whether all keys shared one hold (or were free) and now have the same value and TTL."""
         for key in keys:
-            before = self._before[key]
+            before = self._original[key]
             if (None if before is None else before.hold) is not hold:
                 return False
-            if not _are_alike(lock, self._now[key]):
+            if not _has_same_value_and_ttl(lock, self._current[key]):
                 return False
         return True
 
-    def _acquire(self, keys: tuple[str, ...], lock: Lock) -> Acquire:
-        owner, context = owner_and_context(lock.text, self._caller.owner)
+    def _build_acquire(self, keys: tuple[str, ...], lock: KeyState) -> Acquire:
+        owner, context = encode_lock_value(lock.text, self._caller.owner)
         session = SESSION_PREFIX + self._new_session()
-        return Acquire(keys, session, self._ttl_ms(lock), owner=owner, context=context)
+        return Acquire(keys, session, self._lease_ms(lock), owner=owner, context=context)
 
-    def _ttl_ms(self, lock: Lock) -> int:
+    def _lease_ms(self, lock: KeyState) -> int:
         """Return the lease for a key: its TTL, or the maximum lease, which `lease_renewal` renews, if it has none."""
         return self._state.limits.ttl_ms_max if lock.remaining_ms is None else lock.remaining_ms
 
-    def _within_limits(self, ttl_ms: int | None) -> int | None:
+    def _clamp_ttl(self, ttl_ms: int | None) -> int | None:
         limits = self._state.limits
         if ttl_ms is None:
             return None
         if ttl_ms > limits.ttl_ms_max:
             raise CommandError(
                 f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {limits.ttl_ms_max} ms; omit it for a lock that "
-"never expires"
+                "never expires"
             )
         # The maximum lease is reserved to mark locks without a TTL.
         return min(max(ttl_ms, limits.ttl_ms_min), limits.ttl_ms_max - 1)
 
-    def _write(self, key: str, lock: Lock | None) -> None:
-        self._now[key] = lock
+    def _write(self, key: str, lock: KeyState | None) -> None:
+        self._current[key] = lock
         self._written[key] = None
 
     # -- the table ---------------------------------------------------------------------------------------------------------
 
-    def _may_write(self, name: bytes) -> str:
+    def _load_for_write(self, name: bytes) -> str:
         """Load a key and return its decoded name, or raise `CommandError` if the caller may not modify it."""
-        key = self._visible.get(name) or _key(name)
+        key = self._visible.get(name) or _decode_key(name)
         caller = self._caller
         if not (caller.may_all or caller.identity.may(Right.ACQUIRE, key)):
-            raise _no_permission()
-        if key not in self._now:
-            self._look(key)
-        before = self._before[key]
+            raise _permission_error()
+        if key not in self._current:
+            self._load_key(key)
+        before = self._original[key]
         if before is not None and before.hold is None:
             raise CommandError(
                 "ERR this lock was not taken through the Redis port, which changes and deletes only its own locks"
             )
         return key
 
-    def _look(self, key: str) -> Lock | None:
-        lock = self._now[key] = self._before[key] = self._read(key)
+    def _load_key(self, key: str) -> KeyState | None:
+        lock = self._current[key] = self._original[key] = self._read_from_table(key)
         return lock
 
-    def _read(self, key: str) -> Lock | None:
+    def _read_from_table(self, key: str) -> KeyState | None:
         state = self._state
-        stands = state.standing.get(key)
-        if type(stands) is Hold:
-            session = state.sessions[stands.session]
+        record = state.standing.get(key)
+        if type(record) is Hold:
+            session = state.sessions[record.session]
             remaining_ms = remaining_of(state, session)
-            if not stands.session.startswith(SESSION_PREFIX):
-                return Lock(OF_ANOTHER_KIND, remaining_ms, stands.token)
-            lasts = session.ttl_ms >= state.limits.ttl_ms_max
-            text = text_of(stands)
-            time_ms = None if lasts else remaining_ms
-            return Lock(text, time_ms, stands.token, stands, session.deadline_ms)
-        if type(stands) is Closure:
-            deadline_ms = stands.deadline_ms
+            if not record.session.startswith(SESSION_PREFIX):
+                return KeyState(FOREIGN_LOCK_VALUE, remaining_ms, record.token)
+            is_persistent = session.ttl_ms >= state.limits.ttl_ms_max
+            text = decode_lock_value(record)
+            time_ms = None if is_persistent else remaining_ms
+            return KeyState(text, time_ms, record.token, record, session.deadline_ms)
+        if type(record) is Closure:
+            deadline_ms = record.deadline_ms
             left_ms = None if deadline_ms is None else max(0, deadline_ms - state.cluster_time_ms)
-            return Lock(OF_ANOTHER_KIND, left_ms)
-        if stands is not None:
+            return KeyState(FOREIGN_LOCK_VALUE, left_ms)
+        if record is not None:
             shared = [remaining_of(state, state.sessions[h.session]) for h in holds_on(state, key)]
-            return Lock(OF_ANOTHER_KIND, max(shared))
+            return KeyState(FOREIGN_LOCK_VALUE, max(shared))
         # A free key with a queue is reserved for a waiter that needs several keys.
-        return Lock(OF_ANOTHER_KIND, 0) if key in state.queues else None
+        return KeyState(FOREIGN_LOCK_VALUE, 0) if key in state.queues else None
 
 
-def visible_key(identity: Identity, name: bytes) -> str:
+def require_readable_key(identity: Identity, name: bytes) -> str:
     """Decode a key name, or raise `CommandError` if `identity` may not read that key."""
-    key = _key(name)
+    key = _decode_key(name)
     if not (identity.may(Right.READ, key) or identity.may(Right.ACQUIRE, key)):
-        raise _no_permission()
+        raise _permission_error()
     return key
 
 
-def _key(name: bytes) -> str:
+def _decode_key(name: bytes) -> str:
     try:
         return fields.key("key", name.decode())
     except UnicodeDecodeError:
@@ -268,13 +270,13 @@ def _key(name: bytes) -> str:
         raise CommandError(f"ERR {problem.detail}") from None
 
 
-def _are_alike(one: Lock | None, other: Lock | None) -> bool:
+def _has_same_value_and_ttl(one: KeyState | None, other: KeyState | None) -> bool:
     if one is None or other is None:
         return one is other
     return one.text == other.text and one.remaining_ms == other.remaining_ms
 
 
-def owner_and_context(text: bytes, owner: str) -> tuple[str, str | None]:
+def encode_lock_value(text: bytes, owner: str) -> tuple[str, str | None]:
     """Encode a Redis value as the owner and context fields of a hold, or raise `CommandError` if it is too long.
 
     The value goes into the context if it fits there, and otherwise replaces the owner.
@@ -282,31 +284,33 @@ def owner_and_context(text: bytes, owner: str) -> tuple[str, str | None]:
     try:
         plain = text.decode()
     except UnicodeDecodeError:
-        plain = BASE64
-    if plain.startswith(BASE64) or FORBIDDEN_CHARACTERS.search(plain):
-        plain = BASE64 + base64.b64encode(text).decode()
+        plain = BASE64_PREFIX
+    if plain.startswith(BASE64_PREFIX) or FORBIDDEN_CHARACTERS.search(plain):
+        plain = BASE64_PREFIX + base64.b64encode(text).decode()
     elif wire.CONTEXT_BYTES_MAX < len(text) <= wire.OWNER_BYTES_MAX:
         return plain, None
     if len(plain.encode()) > wire.CONTEXT_BYTES_MAX:
         raise CommandError(
             f"ERR the value of a lock is limited to {wire.OWNER_BYTES_MAX} bytes (90 of binary data); use a shorter "
-"one"
+            "one"
         )
     return owner, plain
 
 
-def text_of(hold: Hold) -> bytes:
+def decode_lock_value(hold: Hold) -> bytes:
     """Decode the Redis value stored in a hold."""
     context = hold.context
     if context is None:
         return (hold.owner or "").encode()
-    if context.startswith(BASE64):
+    if context.startswith(BASE64_PREFIX):
         try:
-            return base64.b64decode(context[len(BASE64) :], validate=True)
+            return base64.b64decode(context[len(BASE64_PREFIX) :], validate=True)
         except binascii.Error:  # not encoded by this module
             pass
     return context.encode()
 
 
-def _no_permission() -> CommandError:
-    return CommandError("NOPERM this identity lacks the right for this key; check access in cluster.yml")
+def _permission_error() -> CommandError:
+    return CommandError(
+        "NOPERM this identity lacks the right for this key; check access in cluster.yml"
+    )

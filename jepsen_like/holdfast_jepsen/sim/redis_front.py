@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.handshake import Introduction
+from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.handshake import ClientHandshake
 from holdfast_coordinator.redis.protocol import RequestReader
-from holdfast_coordinator.redis.requests import Requests
-from holdfast_coordinator.redis.stream import Stream
+from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.stream import RedisStream
 from holdfast_coordinator.redis.view import SESSION_PREFIX
 from holdfast_jepsen.workloads.redis_port import PortError
 
@@ -67,13 +67,15 @@ async def answer(node: Node, request: bytes) -> bytes:
     words = reader.next()
     assert words is not None
     value, nothing = words[PLACE_OF_VALUE].decode(), cast("Any", None)
-    requests = Requests(node, cast("Any", _NoMetrics()), nothing, lambda: value)
+    requests = RequestContext(node, cast("Any", _NoMetrics()), nothing, lambda: value)
 
-    def begin(stream: Stream) -> Client:
-        introduction = Introduction(None, None, "client", 1, 1)
-        return Client(requests, nothing, introduction, stream.gone, stream.answered, stream.send)
+    def begin(stream: RedisStream) -> CommandDispatcher:
+        handshake = ClientHandshake(None, None, "client", 1, 1)
+        return CommandDispatcher(
+            requests, nothing, handshake, stream.disconnected, stream.respond, stream.send
+        )
 
-    stream, socket = Stream(begin, requests.together), _Answered()
+    stream, socket = RedisStream(begin, requests.batcher), _Answered()
     stream.connection_made(cast("Any", socket))
     stream.data_received(request)
     try:

@@ -8,17 +8,17 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.redis.lua.syntax import called, pairs
+from holdfast_coordinator.redis.lua.syntax import call_function, table_pairs
 from holdfast_coordinator.redis.lua.values import (
-    Budget,
     Function,
     LuaError,
+    StepBudget,
     Table,
     Value,
+    coerce_number,
+    coerce_string,
+    format_number,
     is_true,
-    number_of,
-    number_text,
-    text_of,
     type_name,
 )
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-LIBRARY: Final = frozenset(
+LIBRARY_NAMES: Final = frozenset(
     {
         *("tonumber", "tostring", "type", "error", "assert", "pcall", "pairs", "ipairs", "unpack"),
         *("math", "string", "table"),
@@ -35,123 +35,133 @@ LIBRARY: Final = frozenset(
 """The global names of the Lua library, which is only built for scripts that use one of them."""
 
 
-def library(budget: Budget) -> dict[str, Value]:
+def build_library(budget: StepBudget) -> dict[str, Value]:
     """Build the Lua standard library for one script run, keyed by global name."""
 
-    def both(arguments: list[Value]) -> list[Value]:
-        """Implement Lua's `pairs`, iterating over a snapshot of the table."""
-        table = _table(arguments, "pairs")
-        found = pairs(table)
+    def lua_pairs(arguments: list[Value]) -> list[Value]:
+        """Implement Lua's `table_pairs`, iterating over a snapshot of the table."""
+        table = _table_argument(arguments, "pairs")
+        found = table_pairs(table)
         budget.spend(len(found))
-        following = iter(found)
-        return [lambda _: list(next(following, (None,)))]
+        iterator = iter(found)
+        return [lambda _: list(next(iterator, (None,)))]
 
-    def counted(arguments: list[Value]) -> list[Value]:
+    def lua_ipairs(arguments: list[Value]) -> list[Value]:
         """Implement Lua's `ipairs`, iterating until the first nil."""
-        table = _table(arguments, "ipairs")
+        table = _table_argument(arguments, "ipairs")
 
         def step(state: list[Value]) -> list[Value]:
-            number = _number(state, 1, "ipairs") + 1
+            number = _number_argument(state, 1, "ipairs") + 1
             value = table.get(number)
             return [None] if value is None else [number, value]
 
         return [step, table, 0.0]
 
     def unpack(arguments: list[Value]) -> list[Value]:
-        values = _table(arguments, "unpack").array()
+        values = _table_argument(arguments, "unpack").array()
         budget.spend(len(values))
         return values
 
-    def protected(arguments: list[Value]) -> list[Value]:
+    def lua_pcall(arguments: list[Value]) -> list[Value]:
         """Implement Lua's `pcall`, returning errors as values."""
         depth = budget.depth
         try:
-            return [True, *called(_at(arguments, 0), arguments[1:], budget)]
+            return [True, *call_function(_argument_at(arguments, 0), arguments[1:], budget)]
         except LuaError as error:
             budget.depth = depth
             budget.spend()  # raises again if the budget is exhausted, so pcall cannot evade it
             return [False, str(error).encode() if error.value is None else error.value]
 
     functions: dict[str, Value] = {
-        "tonumber": _one(_to_number),
-        "tostring": _one(_to_text),
-        "type": _one(lambda values: type_name(_at(values, 0)).encode()),
-        "error": _raise,
+        "tonumber": _single_result(_to_number),
+        "tostring": _single_result(_to_text),
+        "type": _single_result(lambda values: type_name(_argument_at(values, 0)).encode()),
+        "error": _raise_lua_error,
         "assert": _assert,
-        "pcall": protected,
-        "pairs": both,
-        "ipairs": counted,
+        "pcall": lua_pcall,
+        "pairs": lua_pairs,
+        "ipairs": lua_ipairs,
         "unpack": unpack,
-        "math": _named(
-            floor=_one(lambda values: _rounded(math.floor, _number(values, 0, "floor"))),
-            ceil=_one(lambda values: _rounded(math.ceil, _number(values, 0, "ceil"))),
-            abs=_one(lambda values: abs(_number(values, 0, "abs"))),
-            max=_one(lambda values: max(_numbers(values, "max"))),
-            min=_one(lambda values: min(_numbers(values, "min"))),
+        "math": _make_table(
+            floor=_single_result(
+                lambda values: _round_if_finite(math.floor, _number_argument(values, 0, "floor"))
+            ),
+            ceil=_single_result(
+                lambda values: _round_if_finite(math.ceil, _number_argument(values, 0, "ceil"))
+            ),
+            abs=_single_result(lambda values: abs(_number_argument(values, 0, "abs"))),
+            max=_single_result(lambda values: max(_number_arguments(values, "max"))),
+            min=_single_result(lambda values: min(_number_arguments(values, "min"))),
             huge=math.inf,
         ),
-        "string": _named(
-            len=_one(lambda values: float(len(_text(values, 0, "len")))),
-            lower=_one(lambda values: budget.charge_string(_text(values, 0, "lower").lower())),
-            upper=_one(lambda values: budget.charge_string(_text(values, 0, "upper").upper())),
-            sub=_one(lambda values: budget.charge_string(_part(values))),
+        "string": _make_table(
+            len=_single_result(lambda values: float(len(_string_argument(values, 0, "len")))),
+            lower=_single_result(
+                lambda values: budget.charge_string(_string_argument(values, 0, "lower").lower())
+            ),
+            upper=_single_result(
+                lambda values: budget.charge_string(_string_argument(values, 0, "upper").upper())
+            ),
+            sub=_single_result(lambda values: budget.charge_string(_substring(values))),
         ),
-        "table": _named(
+        "table": _make_table(
             unpack=unpack,
-            insert=lambda values: _insert(values, budget),
-            concat=_one(lambda values: _concatenated(values, budget)),
-            getn=_one(lambda values: float(_table(values, "getn").length())),
+            insert=lambda values: _table_insert(values, budget),
+            concat=_single_result(lambda values: _table_concat(values, budget)),
+            getn=_single_result(lambda values: float(_table_argument(values, "getn").length())),
         ),
     }
     return functions
 
 
-def _named(**members: Value) -> Table:
+def _make_table(**members: Value) -> Table:
     table = Table()
     for name, value in members.items():
         table.set(name.encode(), value)
     return table
 
 
-def _one(function: Callable[[list[Value]], Value]) -> Function:
+def _single_result(function: Callable[[list[Value]], Value]) -> Function:
     """Adapt a function with one result to Lua's convention of a result list."""
     return lambda arguments: [function(arguments)]
 
 
-def _at(values: list[Value], index: int) -> Value:
+def _argument_at(values: list[Value], index: int) -> Value:
     return values[index] if index < len(values) else None
 
 
-def _number(values: list[Value], index: int, name: str) -> float:
-    number = number_of(_at(values, index))
+def _number_argument(values: list[Value], index: int, name: str) -> float:
+    number = coerce_number(_argument_at(values, index))
     if number is None:
-        raise LuaError(f"{name!r} needs a number, not a {type_name(_at(values, index))} value")
+        raise LuaError(
+            f"{name!r} needs a number, not a {type_name(_argument_at(values, index))} value"
+        )
     return number
 
 
-def _numbers(values: list[Value], name: str) -> list[float]:
-    return [_number(values, index, name) for index in range(max(1, len(values)))]
+def _number_arguments(values: list[Value], name: str) -> list[float]:
+    return [_number_argument(values, index, name) for index in range(max(1, len(values)))]
 
 
-def _text(values: list[Value], index: int, name: str) -> bytes:
-    text = text_of(_at(values, index))
+def _string_argument(values: list[Value], index: int, name: str) -> bytes:
+    text = coerce_string(_argument_at(values, index))
     if text is None:
-        raise LuaError(f"{name!r} needs text, not a {type_name(_at(values, index))} value")
+        raise LuaError(f"{name!r} needs text, not a {type_name(_argument_at(values, index))} value")
     return text
 
 
-def _table(values: list[Value], name: str) -> Table:
-    table = _at(values, 0)
+def _table_argument(values: list[Value], name: str) -> Table:
+    table = _argument_at(values, 0)
     if not isinstance(table, Table):
         raise LuaError(f"{name!r} needs a table, not a {type_name(table)} value")
     return table
 
 
 def _to_number(values: list[Value]) -> Value:
-    base = 10.0 if _at(values, 1) is None else _number(values, 1, "tonumber")
+    base = 10.0 if _argument_at(values, 1) is None else _number_argument(values, 1, "tonumber")
     if base == 10:
-        return number_of(_at(values, 0))
-    text = _text(values, 0, "tonumber")
+        return coerce_number(_argument_at(values, 0))
+    text = _string_argument(values, 0, "tonumber")
     if not 2 <= base <= 36 or len(text) > 64:
         raise LuaError("'tonumber' takes a base from 2 to 36, and up to 64 digits")
     try:
@@ -161,9 +171,9 @@ def _to_number(values: list[Value]) -> Value:
 
 
 def _to_text(values: list[Value]) -> Value:
-    value = _at(values, 0)
+    value = _argument_at(values, 0)
     if isinstance(value, float):
-        return number_text(value)
+        return format_number(value)
     if isinstance(value, bytes):
         return value
     if value is None or isinstance(value, bool):
@@ -171,26 +181,26 @@ def _to_text(values: list[Value]) -> Value:
     return type_name(value).encode()
 
 
-def _raise(values: list[Value]) -> list[Value]:
-    value = _at(values, 0)
-    raise LuaError((text_of(value) or b"error").decode(errors="replace"), value)
+def _raise_lua_error(values: list[Value]) -> list[Value]:
+    value = _argument_at(values, 0)
+    raise LuaError((coerce_string(value) or b"error").decode(errors="replace"), value)
 
 
 def _assert(values: list[Value]) -> list[Value]:
-    if not is_true(_at(values, 0)):
-        _raise(values[1:2] or [b"assertion failed!"])
+    if not is_true(_argument_at(values, 0)):
+        _raise_lua_error(values[1:2] or [b"assertion failed!"])
     return values
 
 
-def _rounded(how: Callable[[float], int], number: float) -> float:
-    return float(how(number)) if math.isfinite(number) else number
+def _round_if_finite(rounding: Callable[[float], int], number: float) -> float:
+    return float(rounding(number)) if math.isfinite(number) else number
 
 
-def _part(values: list[Value]) -> bytes:
+def _substring(values: list[Value]) -> bytes:
     """Implement Lua's `string.sub`: positions are inclusive, and negative ones count from the end."""
-    text = _text(values, 0, "sub")
-    last = -1.0 if _at(values, 2) is None else _number(values, 2, "sub")
-    places = [_number(values, 1, "sub"), last]
+    text = _string_argument(values, 0, "sub")
+    last = -1.0 if _argument_at(values, 2) is None else _number_argument(values, 2, "sub")
+    places = [_number_argument(values, 1, "sub"), last]
     length = len(text)
     begin, end = (int(max(-length - 1, min(length + 1, place))) for place in places)
     begin = max(1, begin + length + 1 if begin < 0 else begin)
@@ -198,13 +208,13 @@ def _part(values: list[Value]) -> bytes:
     return text[begin - 1 : max(0, end)]
 
 
-def _insert(values: list[Value], budget: Budget) -> list[Value]:
-    table = _table(values, "insert")
+def _table_insert(values: list[Value], budget: StepBudget) -> list[Value]:
+    table = _table_argument(values, "insert")
     length = table.length()
     place = (
         length + 1
         if len(values) < 3
-        else int(max(1, min(length + 1, _number(values, 1, "insert"))))
+        else int(max(1, min(length + 1, _number_argument(values, 1, "insert"))))
     )
     budget.spend(1 + length - place + 1 + length // 16)
     for number in range(length, place - 1, -1):
@@ -213,11 +223,13 @@ def _insert(values: list[Value], budget: Budget) -> list[Value]:
     return []
 
 
-def _concatenated(values: list[Value], budget: Budget) -> bytes:
-    parts = _table(values, "concat").array()
+def _table_concat(values: list[Value], budget: StepBudget) -> bytes:
+    parts = _table_argument(values, "concat").array()
     budget.spend(len(parts))
-    between = b"" if _at(values, 1) is None else _text(values, 1, "concat")
-    made = b""
+    separator = b"" if _argument_at(values, 1) is None else _string_argument(values, 1, "concat")
+    result = b""
     for index in range(len(parts)):
-        made = budget.charge_string(made + (between if index else b"") + _text(parts, index, "concat"))
-    return made
+        result = budget.charge_string(
+            result + (separator if index else b"") + _string_argument(parts, index, "concat")
+        )
+    return result

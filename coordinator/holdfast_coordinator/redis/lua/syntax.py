@@ -12,18 +12,17 @@ from typing import Final, NamedTuple
 
 from holdfast_coordinator.redis.lua.values import (
     DEPTH_MAX,
-    Budget,
-    Function,
     LuaError,
+    StepBudget,
     Table,
     Value,
-    arithmetic,
+    apply_arithmetic,
+    coerce_number,
+    coerce_string,
+    from_dict_key,
     is_equal,
     is_less,
     is_true,
-    key_value,
-    number_of,
-    text_of,
     type_name,
 )
 
@@ -35,7 +34,7 @@ _TOKEN: Final = re.compile(
     |(?P<sign>\.\.\.|\.\.|==|~=|<=|>=|[-+*/%^\#<>=(){}\[\];:,.])""",
     re.VERBOSE | re.DOTALL,
 )
-_WORDS: Final = frozenset(
+_KEYWORDS: Final = frozenset(
     {
         *("and", "break", "do", "else", "elseif", "end", "false", "for", "function", "if", "in"),
         *("local", "nil", "not", "or", "repeat", "return", "then", "true", "until", "while"),
@@ -52,16 +51,17 @@ _ESCAPES: Final = {
     b"v": b"\v",
 }
 
-_BINARY: Final = {
+_BINARY_PRECEDENCE: Final = {
     "or": (1, 1), "and": (2, 2), "<": (3, 3), ">": (3, 3), "<=": (3, 3), ">=": (3, 3), "~=": (3, 3), "==": (3, 3),
     "..": (5, 4), "+": (6, 6), "-": (6, 6), "*": (7, 7), "/": (7, 7), "%": (7, 7), "^": (10, 9),
 }  # fmt: skip
 """The left and right precedence of each binary operator."""
-_UNARY: Final = 8
+_UNARY_PRECEDENCE: Final = 8
 
 
 class Token(NamedTuple):
     """A lexical token of a Lua script."""
+
     kind: str
     text: str
     line: int
@@ -73,7 +73,7 @@ class Scope:
 
     __slots__ = ("budget", "names", "outer")
 
-    def __init__(self, outer: Scope | None, budget: Budget) -> None:
+    def __init__(self, outer: Scope | None, budget: StepBudget) -> None:
         self.names: dict[str, Value] = {}
         self.outer = outer
         self.budget = budget
@@ -86,7 +86,7 @@ class Scope:
         return scope
 
 
-class Left(Exception):
+class BlockExit(Exception):
     """The control-flow exception for a Lua `return` (with `values`) or `break` (`values` is None)."""
 
     def __init__(self, values: list[Value] | None) -> None:
@@ -112,42 +112,42 @@ class Script(NamedTuple):
     names: frozenset[str]
 
 
-def parse(script: bytes) -> Script:
+def compile_script(script: bytes) -> Script:
     """Compile Lua source code, or raise `LuaError`."""
     parser = _Parser(script)
-    return Script(parser.script(), frozenset(parser.names))
+    return Script(parser.parse_script(), frozenset(parser.names))
 
 
-def words(script: bytes) -> tuple[tuple[str, Value], ...]:
+def normalize_tokens(script: bytes) -> tuple[tuple[str, Value], ...]:
     """Return a script's tokens for comparison, ignoring whitespace, comments, quote style and the case of strings."""
     return tuple(
         [
             (token.text, token.value.lower() if isinstance(token.value, bytes) else token.value)
-            for token in _tokens(script)
+            for token in _tokenize(script)
         ]
     )
 
 
-def run(script: Script, given: dict[str, Value], budget: Budget) -> Value:
+def run_compiled(script: Script, global_values: dict[str, Value], budget: StepBudget) -> Value:
     """Run a compiled script with the given globals and return its first result, or raise `LuaError`."""
     outermost = Scope(None, budget)
-    outermost.names = given
+    outermost.names = global_values
     try:
-        _run(script.block, Scope(outermost, budget))
-    except Left as left:
+        _run_block(script.block, Scope(outermost, budget))
+    except BlockExit as left:
         return left.values[0] if left.values else None
     except RecursionError:
         raise LuaError("the script is nested too deeply") from None
     return None
 
 
-def _run(block: Block, scope: Scope) -> None:
+def _run_block(block: Block, scope: Scope) -> None:
     scope.budget.spend(len(block))
     for statement in block:
         statement(scope)
 
 
-def _tokens(script: bytes) -> Iterator[Token]:
+def _tokenize(script: bytes) -> Iterator[Token]:
     position, line = 0, 1
     while position < len(script):
         found = _TOKEN.match(script, position)
@@ -155,227 +155,239 @@ def _tokens(script: bytes) -> Iterator[Token]:
             raise LuaError(f"line {line}: unexpected character {chr(script[position])!a}")
         kind, text = found.lastgroup, found.group()
         if kind == "number":
-            yield Token(kind, text.decode(), line, number_of(text))
+            yield Token(kind, text.decode(), line, coerce_number(text))
         elif kind == "text":
-            yield Token(kind, "text", line, _unquoted(text))
+            yield Token(kind, "text", line, _unquote_string(text))
         elif kind != "space":
             word = text.decode()
-            yield Token("word" if word in _WORDS else kind, word, line)
+            yield Token("word" if word in _KEYWORDS else kind, word, line)
         line += text.count(b"\n")
         position = found.end()
     yield Token("end", "the end", line)
 
 
-def _unquoted(text: bytes) -> bytes:
+def _unquote_string(text: bytes) -> bytes:
     if text[:1] == b"[":
         return text[2:-2].removeprefix(b"\n")
-    return _ESCAPE.sub(_escaped, text[1:-1])
+    return _ESCAPE.sub(_decode_escape, text[1:-1])
 
 
-def _escaped(found: re.Match[bytes]) -> bytes:
-    said = found.group(1)
-    return bytes([int(said) & 255]) if said.isdigit() else _ESCAPES.get(said, said)
+def _decode_escape(found: re.Match[bytes]) -> bytes:
+    escape = found.group(1)
+    return bytes([int(escape) & 255]) if escape.isdigit() else _ESCAPES.get(escape, escape)
 
 
 class _Parser:
     def __init__(self, script: bytes) -> None:
-        self._tokens = list(_tokens(script))
-        self._at = 0
+        self._tokens = list(_tokenize(script))
+        self._position = 0
         self._depth = 0
         self.names: set[str] = set()
 
     # -- reading tokens ----------------------------------------------------------------------------------------------------
 
     @property
-    def _next(self) -> Token:
-        return self._tokens[self._at]
+    def _lookahead(self) -> Token:
+        return self._tokens[self._position]
 
-    def _take(self) -> Token:
-        token = self._next
-        self._at += 1
+    def _consume_token(self) -> Token:
+        token = self._lookahead
+        self._position += 1
         return token
 
-    def _is(self, *texts: str) -> bool:
-        return self._next.kind in ("sign", "word") and self._next.text in texts
+    def _is_next_token(self, *texts: str) -> bool:
+        return self._lookahead.kind in ("sign", "word") and self._lookahead.text in texts
 
-    def _skip(self, text: str) -> bool:
-        found = self._is(text)
-        self._at += found
+    def _accept_token(self, text: str) -> bool:
+        found = self._is_next_token(text)
+        self._position += found
         return found
 
-    def _expect(self, text: str) -> None:
-        if not self._skip(text):
-            raise LuaError(f"line {self._next.line}: {text!r} is expected near {self._next.text!r}")
+    def _expect_token(self, text: str) -> None:
+        if not self._accept_token(text):
+            raise LuaError(
+                f"line {self._lookahead.line}: {text!r} is expected near {self._lookahead.text!r}"
+            )
 
-    def _name(self) -> str:
-        if self._next.kind != "name":
-            raise LuaError(f"line {self._next.line}: a name is expected near {self._next.text!r}")
-        return self._take().text
+    def _parse_name(self) -> str:
+        if self._lookahead.kind != "name":
+            raise LuaError(
+                f"line {self._lookahead.line}: a name is expected near {self._lookahead.text!r}"
+            )
+        return self._consume_token().text
 
-    def _deeper(self) -> None:
+    def _increase_depth(self) -> None:
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise LuaError(f"line {self._next.line}: the script is nested too deeply")
+            raise LuaError(f"line {self._lookahead.line}: the script is nested too deeply")
 
     # -- statements --------------------------------------------------------------------------------------------------------
 
-    def script(self) -> Block:
-        block = self._block()
-        if self._next.kind != "end":
-            raise LuaError(f"line {self._next.line}: {self._next.text!r} is not expected here")
+    def parse_script(self) -> Block:
+        block = self._parse_block()
+        if self._lookahead.kind != "end":
+            raise LuaError(
+                f"line {self._lookahead.line}: {self._lookahead.text!r} is not expected here"
+            )
         return block
 
-    def _block(self) -> Block:
-        self._deeper()
+    def _parse_block(self) -> Block:
+        self._increase_depth()
         block: Block = []
-        while self._next.kind != "end" and not self._is("end", "else", "elseif", "until"):
-            if self._skip(";"):
+        while self._lookahead.kind != "end" and not self._is_next_token(
+            "end", "else", "elseif", "until"
+        ):
+            if self._accept_token(";"):
                 continue
-            block.append(self._statement())
+            block.append(self._parse_statement())
         self._depth -= 1
         return block
 
-    def _body(self) -> Block:
-        block = self._block()
-        self._expect("end")
+    def _parse_body(self) -> Block:
+        block = self._parse_block()
+        self._expect_token("end")
         return block
 
-    def _statement(self) -> Statement:
-        if self._skip("local"):
-            return self._local()
-        if self._skip("if"):
-            return self._if()
-        if self._skip("while"):
-            return self._while()
-        if self._skip("for"):
-            return self._for()
-        if self._skip("repeat"):
-            return self._repeat()
-        if self._skip("do"):
-            block = self._body()
-            return lambda scope: _run(block, Scope(scope, scope.budget))
-        if self._skip("return"):
-            return self._return()
-        if self._skip("break"):
+    def _parse_statement(self) -> Statement:
+        if self._accept_token("local"):
+            return self._parse_local()
+        if self._accept_token("if"):
+            return self._parse_if()
+        if self._accept_token("while"):
+            return self._parse_while()
+        if self._accept_token("for"):
+            return self._parse_for()
+        if self._accept_token("repeat"):
+            return self._parse_repeat()
+        if self._accept_token("do"):
+            block = self._parse_body()
+            return lambda scope: _run_block(block, Scope(scope, scope.budget))
+        if self._accept_token("return"):
+            return self._parse_return()
+        if self._accept_token("break"):
             return _break
-        if self._is("function"):
-            raise LuaError(f"line {self._next.line}: only local functions are supported")
-        return self._assignment_or_call()
+        if self._is_next_token("function"):
+            raise LuaError(f"line {self._lookahead.line}: only local functions are supported")
+        return self._parse_assignment_or_call()
 
-    def _local(self) -> Statement:
-        if self._skip("function"):
-            name, make = self._name(), self._function()
+    def _parse_local(self) -> Statement:
+        if self._accept_token("function"):
+            name, make = self._parse_name(), self._parse_function()
 
             def define(scope: Scope) -> None:
                 scope.names[name] = None
                 scope.names[name] = make.one(scope)
 
             return define
-        names = [self._name()]
-        while self._skip(","):
-            names.append(self._name())
-        values = self._expressions() if self._skip("=") else []
+        names = [self._parse_name()]
+        while self._accept_token(","):
+            names.append(self._parse_name())
+        values = self._parse_expressions() if self._accept_token("=") else []
 
         if len(names) == len(values) == 1:
             (name,), (value,) = names, values
             return lambda scope: scope.names.__setitem__(name, value.one(scope))
 
         def declare(scope: Scope) -> None:
-            found = _all(values, scope)
+            found = _evaluate_all(values, scope)
             for number, name in enumerate(names):
                 scope.names[name] = found[number] if number < len(found) else None
 
         return declare
 
-    def _if(self) -> Statement:
+    def _parse_if(self) -> Statement:
         branches: list[tuple[Expression, Block]] = []
         otherwise: Block = []
         while True:
-            condition = self._expression()
-            self._expect("then")
-            branches.append((condition, self._block()))
-            if self._skip("elseif"):
+            condition = self._parse_expression()
+            self._expect_token("then")
+            branches.append((condition, self._parse_block()))
+            if self._accept_token("elseif"):
                 continue
-            if self._skip("else"):
-                otherwise = self._block()
-            self._expect("end")
+            if self._accept_token("else"):
+                otherwise = self._parse_block()
+            self._expect_token("end")
             break
 
-        def choose(scope: Scope) -> None:
+        def run_if(scope: Scope) -> None:
             for condition, block in branches:
                 if is_true(condition.one(scope)):
-                    return _run(block, Scope(scope, scope.budget))
-            return _run(otherwise, Scope(scope, scope.budget))
+                    return _run_block(block, Scope(scope, scope.budget))
+            return _run_block(otherwise, Scope(scope, scope.budget))
 
-        return choose
+        return run_if
 
-    def _while(self) -> Statement:
-        condition = self._expression()
-        self._expect("do")
-        block = self._body()
+    def _parse_while(self) -> Statement:
+        condition = self._parse_expression()
+        self._expect_token("do")
+        block = self._parse_body()
 
         def loop(scope: Scope) -> None:
             while is_true(condition.one(scope)):
-                if not _goes_on(block, Scope(scope, scope.budget)):
+                if not _run_iteration(block, Scope(scope, scope.budget)):
                     break
 
         return loop
 
-    def _repeat(self) -> Statement:
-        block = self._block()
-        self._expect("until")
-        condition = self._expression()
+    def _parse_repeat(self) -> Statement:
+        block = self._parse_block()
+        self._expect_token("until")
+        condition = self._parse_expression()
 
         def loop(scope: Scope) -> None:
             while True:
                 inner = Scope(scope, scope.budget)
-                if not _goes_on(block, inner) or is_true(condition.one(inner)):
+                if not _run_iteration(block, inner) or is_true(condition.one(inner)):
                     break
 
         return loop
 
-    def _for(self) -> Statement:
-        names = [self._name()]
-        if self._skip("="):
-            bounds = self._expressions()
-            self._expect("do")
-            return _counting(names[0], bounds, self._body())
-        while self._skip(","):
-            names.append(self._name())
-        self._expect("in")
-        over = self._expressions()
-        self._expect("do")
-        return _iterating(names, over, self._body())
+    def _parse_for(self) -> Statement:
+        names = [self._parse_name()]
+        if self._accept_token("="):
+            bounds = self._parse_expressions()
+            self._expect_token("do")
+            return _compile_numeric_for(names[0], bounds, self._parse_body())
+        while self._accept_token(","):
+            names.append(self._parse_name())
+        self._expect_token("in")
+        over = self._parse_expressions()
+        self._expect_token("do")
+        return _compile_generic_for(names, over, self._parse_body())
 
-    def _return(self) -> Statement:
-        is_last = self._next.kind == "end" or self._is("end", "else", "elseif", "until", ";")
-        values = [] if is_last else self._expressions()
-        self._skip(";")
+    def _parse_return(self) -> Statement:
+        is_last = self._lookahead.kind == "end" or self._is_next_token(
+            "end", "else", "elseif", "until", ";"
+        )
+        values = [] if is_last else self._parse_expressions()
+        self._accept_token(";")
 
-        def leave(scope: Scope) -> None:
-            raise Left(_all(values, scope))
+        def run_return(scope: Scope) -> None:
+            raise BlockExit(_evaluate_all(values, scope))
 
-        return leave
+        return run_return
 
-    def _assignment_or_call(self) -> Statement:
-        line = self._next.line
-        begin = self._at
-        expression, target = self._suffixed()
-        if not self._is("=", ","):
-            if target is not None or self._at == begin:
-                raise LuaError(f"line {line}: a statement is expected near {self._next.text!r}")
-            return lambda scope: _ignore(expression.all(scope))
+    def _parse_assignment_or_call(self) -> Statement:
+        line = self._lookahead.line
+        begin = self._position
+        expression, target = self._parse_suffixed()
+        if not self._is_next_token("=", ","):
+            if target is not None or self._position == begin:
+                raise LuaError(
+                    f"line {line}: a statement is expected near {self._lookahead.text!r}"
+                )
+            return lambda scope: _discard_results(expression.all(scope))
         targets = [target]
-        while self._skip(","):
-            targets.append(self._suffixed()[1])
-        self._expect("=")
-        values = self._expressions()
+        while self._accept_token(","):
+            targets.append(self._parse_suffixed()[1])
+        self._expect_token("=")
+        values = self._parse_expressions()
         assigns = [each for each in targets if each is not None]
         if len(assigns) < len(targets):
             raise LuaError(f"line {line}: cannot assign to a function call")
 
         def assign(scope: Scope) -> None:
-            found = _all(values, scope)
+            found = _evaluate_all(values, scope)
             for number, each in enumerate(assigns):
                 each(scope, found[number] if number < len(found) else None)
 
@@ -383,76 +395,90 @@ class _Parser:
 
     # -- expressions -------------------------------------------------------------------------------------------------------
 
-    def _expressions(self) -> list[Expression]:
-        found = [self._expression()]
-        while self._skip(","):
-            found.append(self._expression())
+    def _parse_expressions(self) -> list[Expression]:
+        found = [self._parse_expression()]
+        while self._accept_token(","):
+            found.append(self._parse_expression())
         return found
 
-    def _expression(self, binds: int = 0) -> Expression:
-        self._deeper()
-        is_unary = self._is("not", "-", "#")
-        left = _unary(self._take().text, self._expression(_UNARY)) if is_unary else self._simple()
-        while self._next.kind in ("sign", "word") and self._next.text in _BINARY:
-            to_left, to_right = _BINARY[self._next.text]
-            if to_left <= binds:
+    def _parse_expression(self, precedence: int = 0) -> Expression:
+        self._increase_depth()
+        is_unary = self._is_next_token("not", "-", "#")
+        left = (
+            _compile_unary(self._consume_token().text, self._parse_expression(_UNARY_PRECEDENCE))
+            if is_unary
+            else self._parse_operand()
+        )
+        while (
+            self._lookahead.kind in ("sign", "word") and self._lookahead.text in _BINARY_PRECEDENCE
+        ):
+            to_left, to_right = _BINARY_PRECEDENCE[self._lookahead.text]
+            if to_left <= precedence:
                 break
-            operator = self._take().text
-            left = _binary(operator, left, self._expression(to_right))
+            operator = self._consume_token().text
+            left = _compile_binary(operator, left, self._parse_expression(to_right))
         self._depth -= 1
         return left
 
-    def _simple(self) -> Expression:
-        if self._next.kind in ("number", "text"):
-            value = self._take().value
+    def _parse_operand(self) -> Expression:
+        if self._lookahead.kind in ("number", "text"):
+            value = self._consume_token().value
             return _constant(value)
         for word, constant in (("nil", None), ("true", True), ("false", False)):
-            if self._skip(word):
+            if self._accept_token(word):
                 return _constant(constant)
-        if self._is("{"):
-            return self._table()
-        if self._skip("function"):
-            return self._function()
-        return self._suffixed()[0]
+        if self._is_next_token("{"):
+            return self._parse_table()
+        if self._accept_token("function"):
+            return self._parse_function()
+        return self._parse_suffixed()[0]
 
-    def _table(self) -> Expression:
-        self._expect("{")
+    def _parse_table(self) -> Expression:
+        self._expect_token("{")
         named: list[tuple[Expression, Expression]] = []
         values: list[Expression] = []
-        while not self._skip("}"):
-            following = self._tokens[self._at + 1]
-            if self._next.kind == "name" and following.kind == "sign" and following.text == "=":
-                name = _constant(self._name().encode())
-                self._expect("=")
-                named.append((name, self._expression()))
-            elif self._skip("["):
-                key = self._expression()
-                self._expect("]")
-                self._expect("=")
-                named.append((key, self._expression()))
+        while not self._accept_token("}"):
+            following = self._tokens[self._position + 1]
+            if (
+                self._lookahead.kind == "name"
+                and following.kind == "sign"
+                and following.text == "="
+            ):
+                name = _constant(self._parse_name().encode())
+                self._expect_token("=")
+                named.append((name, self._parse_expression()))
+            elif self._accept_token("["):
+                key = self._parse_expression()
+                self._expect_token("]")
+                self._expect_token("=")
+                named.append((key, self._parse_expression()))
             else:
-                values.append(self._expression())
-            if not self._skip(",") and not self._skip(";") and not self._is("}"):
-                self._expect("}")
+                values.append(self._parse_expression())
+            if (
+                not self._accept_token(",")
+                and not self._accept_token(";")
+                and not self._is_next_token("}")
+            ):
+                self._expect_token("}")
 
         def make(scope: Scope) -> Value:
-            found = _all(values, scope)
+            found = _evaluate_all(values, scope)
             scope.budget.spend(len(found) + len(named))
             table = Table(found)
             for key, value in named:
                 table.set(key.one(scope), value.one(scope))
             return table
 
-        return _single(make)
+        return _single_valued(make)
 
-    def _function(self) -> Expression:
-        self._expect("(")
+    def _parse_function(self) -> Expression:
+        self._expect_token("(")
         names: list[str] = []
-        while not self._skip(")"):
-            names.append(self._name())
-            if not self._is(")"):
-                self._expect(",")
-        block = self._body()
+        while not self._accept_token(")"):
+            names.append(self._parse_name())
+            if not self._is_next_token(")"):
+                self._expect_token(",")
+        block = self._parse_body()
 
         def make(scope: Scope) -> Value:
             def function(arguments: list[Value]) -> list[Value]:
@@ -460,65 +486,70 @@ class _Parser:
                 for number, name in enumerate(names):
                     inner.names[name] = arguments[number] if number < len(arguments) else None
                 try:
-                    _run(block, inner)
-                except Left as left:
+                    _run_block(block, inner)
+                except BlockExit as left:
                     return left.values or []
                 return []
 
             return function
 
-        return _single(make)
+        return _single_valued(make)
 
-    def _suffixed(self) -> tuple[Expression, Callable[[Scope, Value], None] | None]:
+    def _parse_suffixed(self) -> tuple[Expression, Callable[[Scope, Value], None] | None]:
         """Parse an expression with index and call suffixes; return it with its setter, or None if it is not assignable."""
         assign: Callable[[Scope, Value], None] | None = None
-        if self._skip("("):
-            inside = self._expression()
-            self._expect(")")
-            expression = _single(inside.one)
+        if self._accept_token("("):
+            inside = self._parse_expression()
+            self._expect_token(")")
+            expression = _single_valued(inside.one)
         else:
-            name = self._name()
+            name = self._parse_name()
             self.names.add(name)
-            expression, assign = _variable(name)
+            expression, assign = _compile_variable(name)
         while True:
-            if self._skip("."):
-                expression, assign = _index(expression, _constant(self._name().encode()))
-            elif self._skip("["):
-                inside = self._expression()
-                self._expect("]")
-                expression, assign = _index(expression, inside)
-            elif self._skip(":"):
-                method: Value = self._name().encode()
+            if self._accept_token("."):
+                expression, assign = _compile_index(
+                    expression, _constant(self._parse_name().encode())
+                )
+            elif self._accept_token("["):
+                inside = self._parse_expression()
+                self._expect_token("]")
+                expression, assign = _compile_index(expression, inside)
+            elif self._accept_token(":"):
+                method: Value = self._parse_name().encode()
                 self.names.add("string")  # ("text"):len()
-                expression, assign = _method(expression, method, self._arguments()), None
-            elif self._is("(", "{") or self._next.kind == "text":
-                expression, assign = _call(expression, self._arguments()), None
+                expression, assign = (
+                    _compile_method_call(expression, method, self._parse_arguments()),
+                    None,
+                )
+            elif self._is_next_token("(", "{") or self._lookahead.kind == "text":
+                expression, assign = _compile_call(expression, self._parse_arguments()), None
             else:
                 return expression, assign
 
-    def _arguments(self) -> list[Expression]:
-        if self._next.kind == "text" or self._is("{"):
-            return [self._simple()]
-        self._expect("(")
-        if self._skip(")"):
+    def _parse_arguments(self) -> list[Expression]:
+        if self._lookahead.kind == "text" or self._is_next_token("{"):
+            return [self._parse_operand()]
+        self._expect_token("(")
+        if self._accept_token(")"):
             return []
-        found = self._expressions()
-        self._expect(")")
+        found = self._parse_expressions()
+        self._expect_token(")")
         return found
 
 
 # -- closures for run time -------------------------------------------------------------------------------------------------
 
 
-def _single(one: Callable[[Scope], Value]) -> Expression:
+def _single_valued(one: Callable[[Scope], Value]) -> Expression:
     return Expression(one, lambda scope: [one(scope)])
 
 
 def _constant(value: Value) -> Expression:
-    return _single(lambda _: value)
+    return _single_valued(lambda _: value)
 
 
-def _several(give_all: Callable[[Scope], list[Value]]) -> Expression:
+def _multi_valued(give_all: Callable[[Scope], list[Value]]) -> Expression:
     def one(scope: Scope) -> Value:
         values = give_all(scope)
         return values[0] if values else None
@@ -526,11 +557,11 @@ def _several(give_all: Callable[[Scope], list[Value]]) -> Expression:
     return Expression(one, give_all)
 
 
-def _ignore(_values: list[Value]) -> None:
+def _discard_results(_values: list[Value]) -> None:
     """Discard the results of a function call that is used as a statement."""
 
 
-def _all(expressions: list[Expression], scope: Scope) -> list[Value]:
+def _evaluate_all(expressions: list[Expression], scope: Scope) -> list[Value]:
     """Evaluate a Lua expression list, in which only the last expression expands to multiple values."""
     if not expressions:
         return []
@@ -540,24 +571,24 @@ def _all(expressions: list[Expression], scope: Scope) -> list[Value]:
 
 
 def _break(_scope: Scope) -> None:
-    raise Left(None)
+    raise BlockExit(None)
 
 
-def _goes_on(block: Block, scope: Scope) -> bool:
+def _run_iteration(block: Block, scope: Scope) -> bool:
     """Run one iteration of a loop body, and return False after a `break`."""
     scope.budget.spend()
     try:
-        _run(block, scope)
-    except Left as left:
+        _run_block(block, scope)
+    except BlockExit as left:
         if left.values is None:
             return False
         raise
     return True
 
 
-def _counting(name: str, bounds: list[Expression], block: Block) -> Statement:
+def _compile_numeric_for(name: str, bounds: list[Expression], block: Block) -> Statement:
     def loop(scope: Scope) -> None:
-        numbers = [number_of(each) for each in _all(bounds, scope)]
+        numbers = [coerce_number(each) for each in _evaluate_all(bounds, scope)]
         first, last, step = (*numbers, 1.0)[:3] if len(numbers) > 1 else (None, None, None)
         if first is None or last is None or not step:
             raise LuaError("'for' needs two numbers, and a step that is not 0")
@@ -565,37 +596,37 @@ def _counting(name: str, bounds: list[Expression], block: Block) -> Statement:
         while number <= last if step > 0 else number >= last:
             inner = Scope(scope, scope.budget)
             inner.names[name] = number
-            if not _goes_on(block, inner):
+            if not _run_iteration(block, inner):
                 break
             number += step
 
     return loop
 
 
-def _iterating(names: list[str], over: list[Expression], block: Block) -> Statement:
+def _compile_generic_for(names: list[str], over: list[Expression], block: Block) -> Statement:
     def loop(scope: Scope) -> None:
-        function, state, control = (*_all(over, scope), None, None, None)[:3]
+        function, state, control = (*_evaluate_all(over, scope), None, None, None)[:3]
         while True:
-            values = called(function, [state, control], scope.budget)
+            values = call_function(function, [state, control], scope.budget)
             if not values or values[0] is None:
                 return
             control = values[0]
             inner = Scope(scope, scope.budget)
             for number, name in enumerate(names):
                 inner.names[name] = values[number] if number < len(values) else None
-            if not _goes_on(block, inner):
+            if not _run_iteration(block, inner):
                 return
 
     return loop
 
 
-def _unary(operator: str, operand: Expression) -> Expression:
+def _compile_unary(operator: str, operand: Expression) -> Expression:
     def evaluate(scope: Scope) -> Value:
         value = operand.one(scope)
         if operator == "not":
             return not is_true(value)
         if operator == "-":
-            return arithmetic("-", 0.0, value)
+            return apply_arithmetic("-", 0.0, value)
         if isinstance(value, Table):
             scope.budget.spend(len(value.items) // 16)
             return float(value.length())
@@ -603,10 +634,10 @@ def _unary(operator: str, operand: Expression) -> Expression:
             return float(len(value))
         raise LuaError(f"attempt to get length of a {type_name(value)} value")
 
-    return _single(evaluate)
+    return _single_valued(evaluate)
 
 
-def _binary(operator: str, left: Expression, right: Expression) -> Expression:
+def _compile_binary(operator: str, left: Expression, right: Expression) -> Expression:
     def evaluate(scope: Scope) -> Value:
         scope.budget.spend()
         a = left.one(scope)
@@ -614,12 +645,12 @@ def _binary(operator: str, left: Expression, right: Expression) -> Expression:
             return right.one(scope) if is_true(a) else a
         if operator == "or":
             return a if is_true(a) else right.one(scope)
-        return _combined(operator, a, right.one(scope), scope.budget)
+        return _apply_operator(operator, a, right.one(scope), scope.budget)
 
-    return _single(evaluate)
+    return _single_valued(evaluate)
 
 
-def _combined(operator: str, a: Value, b: Value, budget: Budget) -> Value:
+def _apply_operator(operator: str, a: Value, b: Value, budget: StepBudget) -> Value:
     match operator:
         case "==":
             return is_equal(a, b)
@@ -630,15 +661,15 @@ def _combined(operator: str, a: Value, b: Value, budget: Budget) -> Value:
         case ">" | ">=":
             return is_less(b, a, or_equal=operator == ">=")
         case "..":
-            before, after = text_of(a), text_of(b)
+            before, after = coerce_string(a), coerce_string(b)
             if before is None or after is None:
                 wrong = a if before is None else b
                 raise LuaError(f"attempt to concatenate a {type_name(wrong)} value")
             return budget.charge_string(before + after)
-    return arithmetic(operator, a, b)
+    return apply_arithmetic(operator, a, b)
 
 
-def _variable(name: str) -> tuple[Expression, Callable[[Scope, Value], None]]:
+def _compile_variable(name: str) -> tuple[Expression, Callable[[Scope, Value], None]]:
     def read(scope: Scope) -> Value:
         around: Scope | None = scope
         while around is not None:
@@ -655,49 +686,57 @@ def _variable(name: str) -> tuple[Expression, Callable[[Scope, Value], None]]:
             raise LuaError(f"a script cannot set the global variable {name!r}")
         found.names[name] = value
 
-    return _single(read), assign
+    return _single_valued(read), assign
 
 
-def _index(of: Expression, key: Expression) -> tuple[Expression, Callable[[Scope, Value], None]]:
+def _compile_index(
+    container: Expression, key: Expression
+) -> tuple[Expression, Callable[[Scope, Value], None]]:
     def read(scope: Scope) -> Value:
-        table, name = of.one(scope), key.one(scope)
+        table, name = container.one(scope), key.one(scope)
         if type(table) is Table and type(name) in (bytes, float):
-            return table.items.get(name)  # type: ignore[arg-type]  # which `_member` would find as well
-        return _member(table, name, scope)
+            return table.items.get(name)  # type: ignore[arg-type]  # which `_get_member` would find as well
+        return _get_member(table, name, scope)
 
     def assign(scope: Scope, value: Value) -> None:
-        table = of.one(scope)
+        table = container.one(scope)
         if not isinstance(table, Table):
             raise LuaError(f"attempt to index a {type_name(table)} value")
         scope.budget.spend()
         table.set(key.one(scope), value)
 
-    return _single(read), assign
+    return _single_valued(read), assign
 
 
-def _member(of: Value, key: Value, scope: Scope) -> Value:
-    if isinstance(of, bytes):
+def _get_member(container: Value, key: Value, scope: Scope) -> Value:
+    if isinstance(container, bytes):
         found = scope.find("string")
-        of = None if found is None else found.names["string"]
-    if not isinstance(of, Table):
-        raise LuaError(f"attempt to index a {type_name(of)} value")
-    return of.get(key)
+        container = None if found is None else found.names["string"]
+    if not isinstance(container, Table):
+        raise LuaError(f"attempt to index a {type_name(container)} value")
+    return container.get(key)
 
 
-def _method(of: Expression, name: Value, arguments: list[Expression]) -> Expression:
+def _compile_method_call(
+    container: Expression, name: Value, arguments: list[Expression]
+) -> Expression:
     def call(scope: Scope) -> list[Value]:
-        value = of.one(scope)
-        function = _member(value, name, scope)
-        return called(function, [value, *_all(arguments, scope)], scope.budget)
+        value = container.one(scope)
+        function = _get_member(value, name, scope)
+        return call_function(function, [value, *_evaluate_all(arguments, scope)], scope.budget)
 
-    return _several(call)
-
-
-def _call(function: Expression, arguments: list[Expression]) -> Expression:
-    return _several(lambda scope: called(function.one(scope), _all(arguments, scope), scope.budget))
+    return _multi_valued(call)
 
 
-def called(function: Value, arguments: list[Value], budget: Budget) -> list[Value]:
+def _compile_call(function: Expression, arguments: list[Expression]) -> Expression:
+    return _multi_valued(
+        lambda scope: call_function(
+            function.one(scope), _evaluate_all(arguments, scope), scope.budget
+        )
+    )
+
+
+def call_function(function: Value, arguments: list[Value], budget: StepBudget) -> list[Value]:
     """Call a Lua function and return its results, enforcing the step budget and the call depth limit."""
     if function is None or isinstance(function, bool | float | bytes | Table):
         raise LuaError(f"attempt to call a {type_name(function)} value")
@@ -711,8 +750,6 @@ def called(function: Value, arguments: list[Value], budget: Budget) -> list[Valu
         budget.depth -= 1
 
 
-def pairs(table: Table) -> list[tuple[Value, Value]]:
+def table_pairs(table: Table) -> list[tuple[Value, Value]]:
     """Return the key-value pairs of a Lua table."""
-    return [(key_value(key), value) for key, value in table.items.items()]
-
-
+    return [(from_dict_key(key), value) for key, value in table.items.items()]

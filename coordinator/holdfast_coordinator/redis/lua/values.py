@@ -13,7 +13,7 @@ from typing import Final, Union
 STEPS_MAX: Final = 20_000
 """Maximum interpreter steps per script run, which take a few milliseconds."""
 
-TEXT_PER_STEP: Final = 256
+STRING_BYTES_PER_STEP: Final = 256
 """Bytes of a new string that count as one interpreter step."""
 
 TEXT_BYTES_MAX: Final = 64 * 1024
@@ -31,7 +31,7 @@ class LuaError(Exception):
 
 
 @dataclass(slots=True)
-class Budget:
+class StepBudget:
     """The remaining interpreter steps and the current call depth of one script run."""
 
     steps: int = STEPS_MAX
@@ -43,11 +43,11 @@ class Budget:
         if self.steps < 0:
             raise LuaError(f"the script takes more than {STEPS_MAX} steps")
 
-    def text(self, text: bytes) -> bytes:
+    def charge_string(self, text: bytes) -> bytes:
         """Charge the budget for a newly built string and return that string."""
         if len(text) > TEXT_BYTES_MAX:
             raise LuaError(f"the script builds a string of more than {TEXT_BYTES_MAX} bytes")
-        self.spend(len(text) // TEXT_PER_STEP)
+        self.spend(len(text) // STRING_BYTES_PER_STEP)
         return text
 
 
@@ -72,9 +72,9 @@ class Table:
         if key is None or key != key:
             raise LuaError("table index is nil or NaN")
         if value is None:
-            self.items.pop(_key(key), None)
+            self.items.pop(_to_dict_key(key), None)
         else:
-            self.items[_key(key)] = value
+            self.items[_to_dict_key(key)] = value
 
     def length(self) -> int:
         """Return the length of the table's array part, as Lua's `#` operator does."""
@@ -96,12 +96,12 @@ Value = Union[None, bool, float, bytes, Table, Function]  # noqa: UP007 - a recu
 Key = Union[tuple[bool], float, bytes, Table, Function]  # noqa: UP007
 
 
-def _key(key: bool | float | bytes | Table | Function) -> Key:
+def _to_dict_key(key: bool | float | bytes | Table | Function) -> Key:
     """Convert a Lua key to a dict key, wrapping booleans because Python treats True as equal to 1."""
     return (key,) if isinstance(key, bool) else key
 
 
-def key_value(key: Key) -> Value:
+def from_dict_key(key: Key) -> Value:
     """Convert a dict key back to its Lua value."""
     return key[0] if isinstance(key, tuple) else key
 
@@ -119,7 +119,7 @@ def is_true(value: Value) -> bool:
     return value is not None and value is not False
 
 
-def number_text(number: float) -> bytes:
+def format_number(number: float) -> bytes:
     """Format a number as Lua's `tostring` does."""
     if math.isnan(number):
         return b"nan"
@@ -128,14 +128,14 @@ def number_text(number: float) -> bytes:
     return b"%.14g" % number
 
 
-def text_of(value: Value) -> bytes | None:
+def coerce_string(value: Value) -> bytes | None:
     """Coerce a Lua string or number to a string; return None for other types."""
     if isinstance(value, bytes):
         return value
-    return number_text(value) if isinstance(value, float) else None
+    return format_number(value) if isinstance(value, float) else None
 
 
-def number_of(value: Value) -> float | None:
+def coerce_number(value: Value) -> float | None:
     """Coerce a Lua number or numeric string to a number; return None for other values."""
     if isinstance(value, float):
         return value
@@ -151,9 +151,9 @@ def number_of(value: Value) -> float | None:
         return None
 
 
-def arithmetic(operator: str, left: Value, right: Value) -> float:
+def apply_arithmetic(operator: str, left: Value, right: Value) -> float:
     """Apply a Lua arithmetic operator, coercing numeric strings."""
-    a, b = number_of(left), number_of(right)
+    a, b = coerce_number(left), coerce_number(right)
     if a is None or b is None:
         wrong = left if a is None else right
         raise LuaError(f"attempt to perform arithmetic on a {type_name(wrong)} value")

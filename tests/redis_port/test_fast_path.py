@@ -10,9 +10,9 @@ import pytest
 
 from holdfast.table.operations import Acquire, CloseSession
 from holdfast_coordinator.access import EVERYBODY
-from holdfast_coordinator.redis import commands, shortcuts
+from holdfast_coordinator.redis import commands, fast_path
 from holdfast_coordinator.redis.protocol import OK
-from holdfast_coordinator.redis.view import SESSION_PREFIX, Caller, CommandError, View
+from holdfast_coordinator.redis.view import SESSION_PREFIX, Caller, CommandError, KeyspaceView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,10 +77,10 @@ async def table(node: OneNode, say: Speaker) -> OneNode:
 
 
 def by_view(
-    node: OneNode, request: Callable[[View], Reply]
+    node: OneNode, request: Callable[[KeyspaceView], Reply]
 ) -> tuple[Operation | None, Reply] | None:
     """None: it is refused."""
-    view = View(node.machine, CALLER, lambda: "new")
+    view = KeyspaceView(node.machine, CALLER, lambda: "new")
     try:
         reply = request(view)
         return view.build_operation(), reply
@@ -99,7 +99,7 @@ def packed(*words: bytes) -> bytes:
 
 def shortened(node: OneNode, *requests: bytes) -> list[Operation | None]:
     asked = [(CALLER, each) for each in requests]
-    return shortcuts.operations(asked, node.machine.state, DIGEST.__eq__, lambda: "new")
+    return fast_path.translate_requests(asked, node.machine.state, DIGEST.__eq__, lambda: "new")
 
 
 def test_taking_a_lock(table: OneNode) -> None:
@@ -107,7 +107,7 @@ def test_taking_a_lock(table: OneNode) -> None:
     found = shortened(table, *(packed(*each) for each in requests))
     for request, operation in zip(requests, found, strict=True):
         if operation is not None:
-            seen = by_view(table, partial(commands.execute, arguments=request))
+            seen = by_view(table, partial(commands.execute_command, arguments=request))
             assert (operation, OK) == seen, request
     assert len(found) - found.count(None) > 40
     usual = packed(b"SET", b"free", b"v", b"PX", b"10000", b"NX")
@@ -130,7 +130,9 @@ def test_releasing_a_lock(table: OneNode) -> None:
         (operation,) = shortened(table, packed(b"EVALSHA", DIGEST, b"1", name, text))
         if operation is not None:
             known.add((name, text))
-            assert (operation, 1) == by_view(table, partial(commands.release, name=name, text=text))
+            assert (operation, 1) == by_view(
+                table, partial(commands.release_if_owner, name=name, text=text)
+            )
             assert isinstance(operation, CloseSession)
     assert known == {(b"mine", b"v"), (b"empty", b"")}
 

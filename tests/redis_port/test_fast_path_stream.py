@@ -15,12 +15,12 @@ from holdfast.table.records import Hold
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.redis import request_batcher as module
-from holdfast_coordinator.redis.connection import Client
-from holdfast_coordinator.redis.handshake import Introduction
-from holdfast_coordinator.redis.requests import Requests
-from holdfast_coordinator.redis.scripts import RELEASES
-from holdfast_coordinator.redis.signals import Signals
-from holdfast_coordinator.redis.stream import Stream
+from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.handshake import ClientHandshake
+from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
+from holdfast_coordinator.redis.signals import ReleaseNotifier
+from holdfast_coordinator.redis.stream import RedisStream
 from redis_port.conftest import OneNode
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.node.types import Submission
 
-RELEASE = RELEASES[0]
+RELEASE = RELEASE_SCRIPTS[0]
 DIGEST = hashlib.sha1(RELEASE, usedforsecurity=False).hexdigest()
 
 
@@ -86,23 +86,25 @@ class Port:
         self.node = Slow()
         numbers = itertools.count(1)
         node = cast("Any", self.node)
-        self.requests = Requests(node, Metrics(), cast("Any", ()), lambda: f"{next(numbers):032}")
+        self.requests = RequestContext(
+            node, Metrics(), cast("Any", ()), lambda: f"{next(numbers):032}"
+        )
         self.requests.scripts.load(RELEASE)
-        self._signals = Signals(node)
+        self._notifier = ReleaseNotifier(node)
 
-    def connect(self) -> tuple[Stream, Socket]:
-        def begin(stream: Stream) -> Client:
-            introduction = Introduction(None, None, "127.0.0.1", 1, 3)
-            return Client(
+    def connect(self) -> tuple[RedisStream, Socket]:
+        def begin(stream: RedisStream) -> CommandDispatcher:
+            handshake = ClientHandshake(None, None, "127.0.0.1", 1, 3)
+            return CommandDispatcher(
                 self.requests,
-                self._signals,
-                introduction,
-                stream.gone,
-                stream.answered,
+                self._notifier,
+                handshake,
+                stream.disconnected,
+                stream.respond,
                 stream.send,
             )
 
-        stream, socket = Stream(begin, self.requests.together), Socket()
+        stream, socket = RedisStream(begin, self.requests.batcher), Socket()
         stream.left = lambda: None
         stream.connection_made(cast("Any", socket))
         return stream, socket
@@ -211,14 +213,14 @@ async def test_what_comes_behind_an_ordinary_request_is_answered_behind_it(port:
 @pytest.fixture
 def gathering(port: Port, monkeypatch: pytest.MonkeyPatch) -> Port:
     """Whose clients wait for each other."""
-    monkeypatch.setattr(module, "GATHERED_SECONDS_MAX", 3_600)
-    port.requests.together.answer_seconds = 10_000
-    port.requests.together.returning.count = module.GATHERED_MIN
+    monkeypatch.setattr(module, "BATCH_DELAY_SECONDS_MAX", 3_600)
+    port.requests.batcher.latency_seconds = 10_000
+    port.requests.batcher.returning.count = module.BATCH_SIZE_MIN
     return port
 
 
 async def test_requests_of_all_connections_are_looked_at_together(gathering: Port) -> None:
-    clients = [gathering.connect() for _ in range(module.GATHERED_MIN)]
+    clients = [gathering.connect() for _ in range(module.BATCH_SIZE_MIN)]
     requests = [packed("SET", n, "v", "NX", "PX", 10_000) for n in range(len(clients) - 1)]
     for (stream, _), request in zip(clients, [*requests, packed("GET", "0")], strict=True):
         assert gathering.locks == {}
@@ -232,7 +234,7 @@ async def test_a_part_of_a_request_waits_for_the_rest_and_not_for_others(gatheri
     cut = len(SET) - 5
     stream.data_received(SET[:cut])
     stream.data_received(SET[cut:])
-    gathering.requests.together.returning.count = 1
+    gathering.requests.batcher.returning.count = 1
     other, _ = gathering.connect()
     other.data_received(packed("SET", "l", "v", "NX", "PX", 10_000))
     assert socket.answer == b"+OK\r\n"
@@ -244,7 +246,7 @@ async def test_what_was_asked_is_done_though_its_client_has_gone(gathering: Port
     stream, socket = gathering.connect()
     stream.data_received(SET)
     stream.connection_lost(None)
-    gathering.requests.together.returning.count = 2
+    gathering.requests.batcher.returning.count = 2
     other, _ = gathering.connect()
     other.data_received(packed("SET", "l", "v", "NX", "PX", 10_000))
     assert gathering.locks == {"k": "v", "l": "v"}
@@ -257,7 +259,7 @@ async def test_what_ends_with_its_connection_is_not_begun(gathering: Port) -> No
     stream.data_received(SET)
     stream.abort()
     stream.connection_lost(None)
-    gathering.requests.together.returning.count = 2
+    gathering.requests.batcher.returning.count = 2
     other, _ = gathering.connect()
     other.data_received(packed("SET", "l", "v", "NX", "PX", 10_000))
     assert gathering.locks == {"l": "v"}
@@ -289,7 +291,7 @@ async def test_an_unknown_outcome_is_told_and_nothing_is_done_again(port: Port) 
 
 async def test_who_ends_after_an_ordinary_request_is_answered(gathering: Port) -> None:
     stream, socket = gathering.connect()
-    gathering.requests.together.returning.count = 1
+    gathering.requests.batcher.returning.count = 1
     stream.data_received(SET)
     assert socket.answer == b"+OK\r\n"
     gathering.node.is_slow = True

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from holdfast_demo.faults import Fault, Step
     from holdfast_demo.message_store import Order
 
-STORY_LINES_KEPT: Final = 8
+RECENT_EVENTS_MAX: Final = 8
 """Number of recent events that fit below the tables of the live display."""
 
 
-class GrantGaps:
+class GrantGapTracker:
     """A tracker of the longest time without a lock grant while work was pending.
 
     Measurement starts at the first grant, because the workers are still starting before it.
@@ -28,28 +28,28 @@ class GrantGaps:
         self._since: float | None = None
         self._has_begun = False
 
-    def work_is_there(self, there: bool, now: float) -> None:
+    def set_work_pending(self, is_pending: bool, now: float) -> None:
         """Start measuring when work is pending, and stop when there is none."""
-        if not there:
-            self._close(now)
+        if not is_pending:
+            self._update_longest_gap(now)
             self._since = None
         elif self._since is None and self._has_begun:
             self._since = now
 
-    def granted(self, now: float) -> None:
+    def record_grant(self, now: float) -> None:
         """Record a lock grant, which ends the current gap."""
-        self._close(now)
+        self._update_longest_gap(now)
         if self._since is not None or not self._has_begun:
             self._since = now
         self._has_begun = True
 
-    def _close(self, now: float) -> None:
+    def _update_longest_gap(self, now: float) -> None:
         if self._since is not None:
             self.longest_seconds = max(self.longest_seconds, now - self._since)
 
 
 @dataclass
-class NodeLine:
+class NodeRow:
     """A node as the view shows it. `state`: leader, follower, candidate, killed, starting, no answer."""
 
     state: str = "starting"
@@ -58,16 +58,16 @@ class NodeLine:
 
 
 @dataclass
-class WorkerLine:
+class WorkerRow:
     """A worker as the view shows it. `state`: idle, working, frozen, starting, dead."""
 
     state: str = "idle"
-    doing: str = ""
+    activity: str = ""
     captured: int = 0
 
 
 @dataclass
-class Frozen:
+class FrozenWorker:
     """The worker that was suspended during a ledger write, and the outcome of that write."""
 
     worker: str
@@ -80,13 +80,13 @@ class Frozen:
 
 
 @dataclass
-class Scene:
+class DemoState:
     """The progress of a demo run, from which the live display and the summary are rendered."""
 
-    nodes: dict[str, NodeLine]
-    workers: dict[str, WorkerLine]
+    nodes: dict[str, NodeRow]
+    workers: dict[str, WorkerRow]
     messages: int
-    gaps: GrantGaps = field(default_factory=GrantGaps)
+    gaps: GrantGapTracker = field(default_factory=GrantGapTracker)
     captured: int = 0
     duplicates: int = 0
     already_done: int = 0
@@ -103,12 +103,12 @@ class Scene:
     workers_died: int = 0
     leader_killed: str | None = None
     leader_back: bool = False
-    frozen: Frozen | None = None
-    story: deque[str] = field(default_factory=lambda: deque(maxlen=STORY_LINES_KEPT))
-    told: int = 0
+    frozen: FrozenWorker | None = None
+    events: deque[str] = field(default_factory=lambda: deque(maxlen=RECENT_EVENTS_MAX))
+    event_count: int = 0
     """The total number of events logged, by which the plain display finds the new ones."""
 
-    def tell(self, line: str) -> None:
+    def log_event(self, line: str) -> None:
         """Append a line to the demo's event log."""
-        self.story.append(line)
-        self.told += 1
+        self.events.append(line)
+        self.event_count += 1

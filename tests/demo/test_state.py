@@ -6,18 +6,18 @@ import io
 
 from rich.console import Console
 
+from holdfast_demo.display import ProgressDisplay, render
 from holdfast_demo.messages import Message
-from holdfast_demo.scene import Frozen, GrantGaps, NodeLine, Scene, WorkerLine
-from holdfast_demo.view import View, render
+from holdfast_demo.state import DemoState, FrozenWorker, GrantGapTracker, NodeRow, WorkerRow
 
 ONE = Message("p-1", "1", "collect", 500, "EUR")
 
 
-def a_good_scene(messages: int) -> Scene:
-    frozen = Frozen("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
-    return Scene(
-        {"n1": NodeLine("leader", 1, 10)},
-        {f"w{number}": WorkerLine() for number in range(1, 15)},
+def a_good_scene(messages: int) -> DemoState:
+    frozen = FrozenWorker("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
+    return DemoState(
+        {"n1": NodeRow("leader", 1, 10)},
+        {f"w{number}": WorkerRow() for number in range(1, 15)},
         messages,
         stale_writes=1,
         settled=messages,
@@ -30,13 +30,13 @@ def a_good_scene(messages: int) -> Scene:
 def test_the_story_stays_on_a_small_terminal() -> None:
     """With eight workers, as long as the lines that the demo writes, and the address of a lock in one piece."""
     scene = a_good_scene(322)
-    scene.nodes = {f"n{number}": NodeLine("no answer", 2, 1000) for number in range(1, 4)}
+    scene.nodes = {f"n{number}": NodeRow("no answer", 2, 1000) for number in range(1, 4)}
     scene.workers = {
-        f"w{number}": WorkerLine("working", "collect pay-0057", 10) for number in range(1, 9)
+        f"w{number}": WorkerRow("working", "collect pay-0057", 10) for number in range(1, 9)
     }
     address = "see its lock: http://127.0.0.1:26463/ui/#/lock/payments%2Fpay-0057%2Fcollect"
     for line in [*["w5: woken up (SIGCONT), in the middle of its write"] * 7, address]:
-        scene.tell(line)
+        scene.log_event(line)
     terminal = Console(width=80, height=24, file=io.StringIO())
     terminal.print(render(scene))
     lines = terminal.file.getvalue().splitlines()  # type: ignore[attr-defined]
@@ -47,33 +47,33 @@ def test_the_story_stays_on_a_small_terminal() -> None:
 
 def test_the_longest_gap_begins_with_the_first_grant() -> None:
     """Before it the workers are still starting, which is nobody's failure."""
-    gaps = GrantGaps()
-    gaps.work_is_there(True, 0.0)
-    gaps.granted(10.0)
-    gaps.granted(10.5)
-    gaps.granted(12.0)
-    gaps.granted(12.1)
+    gaps = GrantGapTracker()
+    gaps.set_work_pending(True, 0.0)
+    gaps.record_grant(10.0)
+    gaps.record_grant(10.5)
+    gaps.record_grant(12.0)
+    gaps.record_grant(12.1)
     assert gaps.longest_seconds == 1.5
 
 
 def test_a_time_without_work_is_no_gap() -> None:
     """While all that is left waits for the frozen worker's key, no grant is due."""
-    gaps = GrantGaps()
-    gaps.granted(0.0)
-    gaps.work_is_there(False, 1.0)
-    gaps.granted(50.0)
-    gaps.work_is_there(True, 60.0)
-    gaps.granted(62.0)
+    gaps = GrantGapTracker()
+    gaps.record_grant(0.0)
+    gaps.set_work_pending(False, 1.0)
+    gaps.record_grant(50.0)
+    gaps.set_work_pending(True, 60.0)
+    gaps.record_grant(62.0)
     assert gaps.longest_seconds == 2.0
 
 
 def test_the_view_writes_plain_lines_without_a_terminal() -> None:
     """Each line of the story once, whole, and names are never markup."""
     out = io.StringIO()
-    view = View(Console(file=out, width=40))
+    view = ProgressDisplay(Console(file=out, width=40))
     scene = a_good_scene(1)
     with view:
-        scene.tell(
+        scene.log_event(
             "w1: something about [bold]p-1[/bold], longer than the forty columns of this console"
         )
         view.update(scene)
@@ -89,8 +89,8 @@ def test_the_view_draws_tables_on_a_terminal() -> None:
     out = io.StringIO()
     scene = a_good_scene(1)
     scene.workers["w14"].state = "frozen"
-    scene.tell("w14: FROZEN")
-    with View(Console(file=out, force_terminal=True, width=120, height=50)) as view:
+    scene.log_event("w14: FROZEN")
+    with ProgressDisplay(Console(file=out, force_terminal=True, width=120, height=50)) as view:
         view.update(scene)
     shown = out.getvalue()
     for text in (
@@ -108,7 +108,7 @@ def test_the_view_draws_tables_on_a_terminal() -> None:
 def test_a_quiet_view_writes_nothing() -> None:
     """`--json` has standard output for itself."""
     out = io.StringIO()
-    with View(Console(file=out), quiet=True) as view:
-        view.say("x")
+    with ProgressDisplay(Console(file=out), quiet=True) as view:
+        view.print_line("x")
         view.update(a_good_scene(1))
     assert out.getvalue() == ""

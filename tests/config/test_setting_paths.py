@@ -7,7 +7,12 @@ from typing import Annotated
 import msgspec
 import pytest
 
-from holdfast_coordinator.config.setting_paths import line_of, names_at, struct_at, walk
+from holdfast_coordinator.config.setting_paths import (
+    find_setting_line,
+    setting_names_at,
+    struct_at,
+    walk_sections,
+)
 
 
 class Right(msgspec.Struct, frozen=True):
@@ -32,7 +37,7 @@ class File(msgspec.Struct):
 
 def test_every_section_is_found_however_it_is_written() -> None:
     """Optional, repeated, nested, annotated: a section that somebody adds is found without being named anywhere."""
-    found = {path: [field.path for field in fields] for path, fields in walk(File)}
+    found = {path: [field.path for field in fields] for path, fields in walk_sections(File)}
     assert found == {
         "": ["cluster", "access", "extra"],
         "access": ["access.people[]", "access.open"],
@@ -43,7 +48,7 @@ def test_every_section_is_found_however_it_is_written() -> None:
 
 
 def test_defaults_are_those_of_the_struct() -> None:
-    (_, fields), *_ = walk(File)
+    (_, fields), *_ = walk_sections(File)
     assert [field.default for field in fields] == [msgspec.NODEFAULT, None, Right("x")]
 
 
@@ -64,8 +69,8 @@ def test_a_path_leads_to_its_struct(where: str, struct: type | None) -> None:
 
 def test_the_names_at_a_path_are_as_they_are_written() -> None:
     """Under the name in the file, not in the code."""
-    assert names_at(File, "$.access") == ["people", "open"]
-    assert names_at(File, "$.cluster") == []
+    assert setting_names_at(File, "$.access") == ["people", "open"]
+    assert setting_names_at(File, "$.cluster") == []
 
 
 TEXT = """\
@@ -93,10 +98,10 @@ access:
 )
 def test_a_path_leads_to_its_line(where: str, line: int | None) -> None:
     """What is not there is looked for where it would stand."""
-    assert line_of(TEXT, where) == line
+    assert find_setting_line(TEXT, where) == line
 
 
 def test_what_is_no_yaml_has_no_lines() -> None:
     """Nor does it raise: this is only ever asked while another mistake is told."""
-    assert line_of("a: [", "$.a") is None
-    assert line_of("[" * 100_000, "$[0]") is None
+    assert find_setting_line("a: [", "$.a") is None
+    assert find_setting_line("[" * 100_000, "$[0]") is None

@@ -10,7 +10,7 @@ import pytest
 from holdfast.table.operations import Barrier
 from holdfast_coordinator.node.types import Submission
 from holdfast_coordinator.redis import request_batcher as module
-from holdfast_coordinator.redis.request_batcher import GATHERED_MIN, Together
+from holdfast_coordinator.redis.request_batcher import BATCH_SIZE_MIN, RequestBatcher
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,80 +34,82 @@ def node() -> Node:
 
 
 @pytest.fixture
-def together(node: Node, monkeypatch: pytest.MonkeyPatch) -> Together:
+def batcher(node: Node, monkeypatch: pytest.MonkeyPatch) -> RequestBatcher:
     """Which waits for an hour, if it waits."""
-    monkeypatch.setattr(module, "GATHERED_SECONDS_MAX", 3600)
+    monkeypatch.setattr(module, "BATCH_DELAY_SECONDS_MAX", 3600)
     nothing = cast("Any", None)
-    together = Together(cast("Any", node), nothing, nothing, nothing)
-    together.answer_seconds = 10_000
-    return together
+    batcher = RequestBatcher(cast("Any", node), nothing, nothing, nothing)
+    batcher.latency_seconds = 10_000
+    return batcher
 
 
-def ask(together: Together, count: int, tenant: str = "") -> list[Submission]:
+def ask(batcher: RequestBatcher, count: int, tenant: str = "") -> list[Submission]:
     submissions = [Submission(Barrier()) for _ in range(count)]
     for each in submissions:
-        together.submit(each, tenant)
+        batcher.submit(each, tenant)
     return submissions
 
 
-async def test_the_first_of_many_waits_for_the_others(node: Node, together: Together) -> None:
-    together.returning.count = GATHERED_MIN
-    ask(together, GATHERED_MIN - 1)
+async def test_the_first_of_many_waits_for_the_others(node: Node, batcher: RequestBatcher) -> None:
+    batcher.returning.count = BATCH_SIZE_MIN
+    ask(batcher, BATCH_SIZE_MIN - 1)
     assert node.got == []
-    ask(together, 1)
-    assert node.got == [GATHERED_MIN]
+    ask(batcher, 1)
+    assert node.got == [BATCH_SIZE_MIN]
 
 
-async def test_few_never_wait(node: Node, together: Together) -> None:
-    together.returning.count = GATHERED_MIN - 1
-    ask(together, 2)
+async def test_few_never_wait(node: Node, batcher: RequestBatcher) -> None:
+    batcher.returning.count = BATCH_SIZE_MIN - 1
+    ask(batcher, 2)
     assert node.got == [1, 1]
 
 
 async def test_nobody_waits_for_long_and_the_next_one_not_at_all(
-    node: Node, together: Together
+    node: Node, batcher: RequestBatcher
 ) -> None:
     """The others do something else."""
-    together.returning.count, together.answer_seconds = 100, 0.0
-    ask(together, 1)
+    batcher.returning.count, batcher.latency_seconds = 100, 0.0
+    ask(batcher, 1)
     await node.has_some.wait()
-    ask(together, 1)
+    ask(batcher, 1)
     assert node.got == [1, 1]
 
 
-async def test_those_who_are_late_are_expected_if_most_came(node: Node, together: Together) -> None:
-    together.returning.count, together.answer_seconds = 30, 0.0
-    ask(together, 20)
+async def test_those_who_are_late_are_expected_if_most_came(
+    node: Node, batcher: RequestBatcher
+) -> None:
+    batcher.returning.count, batcher.latency_seconds = 30, 0.0
+    ask(batcher, 20)
     await node.has_some.wait()
-    together.answer_seconds = 10_000
-    ask(together, 9)
+    batcher.latency_seconds = 10_000
+    ask(batcher, 9)
     assert node.got == [20]
-    ask(together, 1)
+    ask(batcher, 1)
     assert node.got == [20, 10]
 
 
 async def test_each_tenant_is_named_and_who_has_gone_is_left_out(
-    node: Node, together: Together
+    node: Node, batcher: RequestBatcher
 ) -> None:
-    together.returning.count = GATHERED_MIN
-    for each in ask(together, 3, "one"):
+    batcher.returning.count = BATCH_SIZE_MIN
+    for each in ask(batcher, 3, "one"):
         each.abandoned = True
-    ask(together, 2, "two")
-    ask(together, GATHERED_MIN - 5, "three")
-    assert node.got == [2, GATHERED_MIN - 5]
+    ask(batcher, 2, "two")
+    ask(batcher, BATCH_SIZE_MIN - 5, "three")
+    assert node.got == [2, BATCH_SIZE_MIN - 5]
 
 
 async def test_a_client_that_has_ended_is_waited_for_twice_at_the_most(
-    node: Node, together: Together
+    node: Node, batcher: RequestBatcher
 ) -> None:
-    together.answer_seconds = 0.0
-    together.returning.count = 20
+    batcher.latency_seconds = 0.0
+    batcher.returning.count = 20
     for _ in range(2):
         node.has_some.clear()
-        ask(together, 19)
+        ask(batcher, 19)
         assert not node.has_some.is_set()
         await node.has_some.wait()
-        together.returning.count += 19
+        batcher.returning.count += 19
     node.has_some.clear()
-    ask(together, 19)
+    ask(batcher, 19)
     assert node.has_some.is_set()

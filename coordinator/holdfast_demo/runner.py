@@ -24,8 +24,9 @@ from holdfast.runtime.signals import answered
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
-from holdfast_demo.director import DemoError, Director, Plan
-from holdfast_demo.messages import MESSAGES_MAX, Intake, MessagesError, read_messages
+from holdfast_demo.director import DemoDirector, DemoError, DemoPlan
+from holdfast_demo.display import ProgressDisplay, show_malformed
+from holdfast_demo.messages import MESSAGES_MAX, MessagesError, ParsedMessageFile, read_messages
 from holdfast_demo.provider import TEST_CUSTOMERS
 from holdfast_demo.provider_client import NoResponse, ProviderClient
 from holdfast_demo.provider_server import run_provider
@@ -33,7 +34,6 @@ from holdfast_demo.reconciliation import reconcile
 from holdfast_demo.report import show_summary
 from holdfast_demo.sample import SAMPLE_FILE
 from holdfast_demo.summary import Summary
-from holdfast_demo.view import View, show_malformed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,15 +50,15 @@ WORKERS_MAX: Final = 64
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-class _Output(Console):
+class _PipeAwareConsole(Console):
     """A console that calls `on_pipe_closed` when its reader exits, as in `holdfast demo | head`."""
 
-    unread: Callable[[], object] = sys.exit
+    on_pipe_closed: Callable[[], object] = sys.exit
 
     def on_broken_pipe(self) -> None:
         with suppress(SystemExit):
             super().on_broken_pipe()  # discards all further output
-        self.unread()
+        self.on_pipe_closed()
 
 
 class _Interrupted(Exception):
@@ -79,26 +79,26 @@ def run(
     without_once: bool = False,
 ) -> int:
     """Validate the arguments of `run_demo`, run the demo, print its report and return the exit code."""
-    out, err = _Output(), Console(stderr=True)
+    out, err = _PipeAwareConsole(), Console(stderr=True)
     if not WORKERS_MIN <= workers <= WORKERS_MAX:
         err.print(
             f"the demo needs {WORKERS_MIN} to {WORKERS_MAX} workers, not {workers}", markup=False
         )
         return 2
     try:
-        intake = _read(SAMPLE_FILE if messages is None else messages, err)
+        parsed = _read_with_progress(SAMPLE_FILE if messages is None else messages, err)
     except MessagesError as error:
         err.print(str(error), markup=False, soft_wrap=True)
         return 2
-    view = View(out, quiet=json_output)
-    show_malformed(view, intake)
-    if not any(message.action == "collect" for message in intake.messages):
-        found = "no collect" if intake.messages else "not one usable message"
+    view = ProgressDisplay(out, quiet=json_output)
+    show_malformed(view, parsed)
+    if not any(message.action == "collect" for message in parsed.messages):
+        found = "no collect" if parsed.messages else "not one usable message"
         err.print(
             f"{messages}: {found} in it, so there is nothing to show", markup=False, soft_wrap=True
         )
         return 2
-    if all(each.customer in TEST_CUSTOMERS for each in intake.messages if each.action == "collect"):
+    if all(each.customer in TEST_CUSTOMERS for each in parsed.messages if each.action == "collect"):
         err.print(
             f"{messages}: every collect is for a test customer; add one that can succeed",
             markup=False,
@@ -106,12 +106,12 @@ def run(
         )
         return 2
     chosen = secrets.randbits(32) if seed is None else seed
-    plan = Plan(
-        intake.messages, workers, without_fence, chosen, is_watched=ui, without_once=without_once
+    plan = DemoPlan(
+        parsed.messages, workers, without_fence, chosen, has_ui=ui, without_once=without_once
     )
     directory = Path(tempfile.mkdtemp(prefix="holdfast-demo-"))
     try:
-        summary = asyncio.run(_run_until_signalled(plan, intake, directory, view, out))
+        summary = asyncio.run(_run_until_signalled(plan, parsed, directory, view, out))
     except (DemoError, LocalClusterError, NoResponse, holdfast.HoldfastError) as error:
         err.print(
             f"the demo could not continue: {error}\nthe process logs are in {directory}",
@@ -126,7 +126,7 @@ def run(
         out.file.write(json.dumps(summary.as_json() | {"seed": plan.seed}) + "\n")
     else:
         show_summary(out, summary)
-        view.say(_closing_words(plan))
+        view.print_line(_report_footer(plan))
     if summary.ok or without_fence or without_once:
         shutil.rmtree(directory, ignore_errors=True)
     else:
@@ -134,7 +134,7 @@ def run(
     return 0 if summary.ok else 1
 
 
-def _closing_words(plan: Plan) -> str:
+def _report_footer(plan: DemoPlan) -> str:
     if plan.without_once or plan.without_fence:
         return "\nThis run is a control and is expected to fail. Compare with: holdfast demo"
     return (
@@ -143,63 +143,71 @@ def _closing_words(plan: Plan) -> str:
     )
 
 
-async def _until_cancelled() -> None:
+async def _wait_until_cancelled() -> None:
     """Wait for Ctrl-C and suppress the cancellation, so that the finished demo still prints its report."""
     with suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
 
 
-def _read(messages: Path, err: Console) -> Intake:
+def _read_with_progress(messages: Path, err: Console) -> ParsedMessageFile:
     """Read the message file, showing progress on a terminal."""
 
-    def tell(share: float) -> None:
+    def show_progress(share: float) -> None:
         if err.is_terminal:
             err.print(f"reading the messages: {share:4.0%}", end="\r")
 
     try:
-        return read_messages(messages, tell)
+        return read_messages(messages, show_progress)
     finally:
         if err.is_terminal:
             err.print(" " * 30, end="\r")
 
 
 async def _run_until_signalled(
-    plan: Plan, intake: Intake, directory: Path, view: View, out: _Output
+    plan: DemoPlan,
+    parsed: ParsedMessageFile,
+    directory: Path,
+    view: ProgressDisplay,
+    out: _PipeAwareConsole,
 ) -> Summary:
     """Run the demo in a task that only the first signal cancels, so that a second Ctrl-C cannot abort the cleanup."""
     loop = asyncio.get_running_loop()
-    play = asyncio.ensure_future(_play(plan, intake, directory, view))
+    task = asyncio.ensure_future(_run_scenario(plan, parsed, directory, view))
     received: list[int] = []
 
     def interrupt(number: int) -> None:
         if number == signal.SIGHUP:
             out.quiet = True  # writing to a closed terminal would fail
         if not received:
-            play.cancel()
+            task.cancel()
         received.append(number)
 
     signals = answered(STOP_SIGNALS)
     for number in signals:
         loop.add_signal_handler(number, interrupt, number)
-    out.unread = partial(interrupt, signal.SIGPIPE)
+    out.on_pipe_closed = partial(interrupt, signal.SIGPIPE)
     try:
         with suppress(asyncio.CancelledError):
-            return await play
+            return await task
     finally:
         for number in signals:
             loop.remove_signal_handler(number)
     raise _Interrupted(received[0] if received else signal.SIGINT)
 
 
-async def _play(plan: Plan, intake: Intake, directory: Path, view: View) -> Summary:
+async def _run_scenario(
+    plan: DemoPlan, parsed: ParsedMessageFile, directory: Path, view: ProgressDisplay
+) -> Summary:
     path = directory / "books.db"
     books: Books = NaiveBooks(path) if plan.without_fence else FencedBooks(path)
     handlers = "`lock` and `complete`" if plan.without_once else "`once`"
     with closing(books):
-        view.say(
+        view.print_line(
             f"Running {len(plan.messages)} payment messages through {handlers} (seed {plan.seed})."
         )
-        view.say(f"Starting 3 nodes, a payment provider and {plan.workers} workers in {directory}")
+        view.print_line(
+            f"Starting 3 nodes, a payment provider and {plan.workers} workers in {directory}"
+        )
         limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
         async with (
             run_provider(plan.provider_seconds, directory / "provider.log") as provider_url,
@@ -207,25 +215,25 @@ async def _play(plan: Plan, intake: Intake, directory: Path, view: View) -> Summ
         ):
             provider = ProviderClient(provider_url)
             await provider.statement()  # wait until it has started
-            director = Director(plan, cluster, path, provider_url, view.update)
-            if plan.is_watched:
-                view.say(f"watch it at {cluster.url(cluster.names[0])}/ui/")
+            director = DemoDirector(plan, cluster, path, provider_url, view.update)
+            if plan.has_ui:
+                view.print_line(f"watch it at {cluster.url(cluster.names[0])}/ui/")
             with view:
                 await director.run()
             statement = await provider.statement()
             in_doubt = await _list_keys_in_doubt(cluster.endpoints)
-            if plan.is_watched:
-                view.say(
+            if plan.has_ui:
+                view.print_line(
                     "the cluster keeps running for the console; Ctrl-C ends it and shows the report"
                 )
-                await _until_cancelled()
+                await _wait_until_cancelled()
         findings = reconcile(plan.messages, statement, books.movements(), in_doubt)
         return Summary(
-            director.scene,
+            director.state,
             findings,
             books.is_balanced(),
             statement.timeouts,
-            intake.malformed_count,
+            parsed.malformed_count,
         )
 
 

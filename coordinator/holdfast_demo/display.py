@@ -17,8 +17,8 @@ from rich.text import Text
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-    from holdfast_demo.messages import Intake
-    from holdfast_demo.scene import Scene
+    from holdfast_demo.messages import ParsedMessageFile
+    from holdfast_demo.state import DemoState
 
 STYLES: Final = {
     "leader": "bold green",
@@ -31,22 +31,22 @@ STYLES: Final = {
     "dead": "bold red",
 }
 
-PLAIN_EVERY_SETTLED: Final = 50
+MESSAGES_PER_PROGRESS_LINE: Final = 50
 """Number of settled messages between progress lines when the output is not a terminal."""
 
 WORKER_ROWS_MAX: Final = 8
 """Maximum worker rows, so that the event log still fits on an 80 by 24 terminal."""
 
 
-class View:
+class ProgressDisplay:
     """The progress display of the demo, used as a context manager; `quiet` suppresses it for `--json`."""
 
     def __init__(self, console: Console, *, quiet: bool = False) -> None:
         self._console = console
         self._quiet = quiet
         self._live: Live | None = None
-        self._told = 0
-        self._next_progress = PLAIN_EVERY_SETTLED
+        self._events_shown = 0
+        self._next_progress = MESSAGES_PER_PROGRESS_LINE
 
     def __enter__(self) -> Self:
         if self._console.is_terminal and not self._quiet:
@@ -59,71 +59,73 @@ class View:
             self._live.stop()
             self._live = None
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Print one line of text, unless the display is quiet."""
         if not self._quiet:
             self._console.print(Text(line), soft_wrap=True)
 
-    def update(self, scene: Scene) -> None:
+    def update(self, state: DemoState) -> None:
         """Redraw the live display on a terminal; otherwise print new events and progress."""
         if self._quiet:
             return
         if self._live is not None:
-            self._live.update(render(scene))
+            self._live.update(render(state))
             return
-        new = scene.told - self._told
-        for line in list(scene.story)[max(0, len(scene.story) - new) :] if new else []:
-            self.say(line)
-        self._told = scene.told
-        if scene.settled >= self._next_progress:
-            self.say(_progress(scene))
+        new = state.event_count - self._events_shown
+        for line in list(state.events)[max(0, len(state.events) - new) :] if new else []:
+            self.print_line(line)
+        self._events_shown = state.event_count
+        if state.settled >= self._next_progress:
+            self.print_line(_format_progress(state))
             self._next_progress = (
-                scene.settled - scene.settled % PLAIN_EVERY_SETTLED + PLAIN_EVERY_SETTLED
+                state.settled
+                - state.settled % MESSAGES_PER_PROGRESS_LINE
+                + MESSAGES_PER_PROGRESS_LINE
             )
 
 
-def _progress(scene: Scene) -> str:
+def _format_progress(state: DemoState) -> str:
     return (
-        f"{scene.settled}/{scene.messages} messages settled, {scene.captured} orders done, "
-        f"{scene.faults.total()} faults"
+        f"{state.settled}/{state.messages} messages settled, {state.captured} orders done, "
+        f"{state.faults.total()} faults"
     )
 
 
-def render(scene: Scene) -> RenderableType:
+def render(state: DemoState) -> RenderableType:
     """Render the node and worker tables, the progress bar and the recent events."""
     nodes = Table(title="cluster", title_justify="left", box=None, pad_edge=False)
     for heading in ("node", "state", "term", "applied"):
         nodes.add_column(heading)
-    for name, node in scene.nodes.items():
-        state = Text(node.state, style=STYLES.get(node.state, ""))
-        nodes.add_row(name, state, str(node.term or ""), str(node.applied_index or ""))
+    for name, node in state.nodes.items():
+        label = Text(node.state, style=STYLES.get(node.state, ""))
+        nodes.add_row(name, label, str(node.term or ""), str(node.applied_index or ""))
     workers = Table(title="workers", title_justify="left", box=None, pad_edge=False)
     for heading in ("worker", "state", "doing", "done"):
         workers.add_column(heading, no_wrap=True)
     # Frozen and dead workers come first; the stable sort keeps the rest in order.
     eventful = sorted(
-        scene.workers.items(), key=lambda item: item[1].state not in ("frozen", "dead")
+        state.workers.items(), key=lambda item: item[1].state not in ("frozen", "dead")
     )
     shown = (
-        scene.workers.items() if len(eventful) <= WORKER_ROWS_MAX else eventful[:WORKER_ROWS_MAX]
+        state.workers.items() if len(eventful) <= WORKER_ROWS_MAX else eventful[:WORKER_ROWS_MAX]
     )
     for name, worker in shown:
-        state = Text(worker.state, style=STYLES.get(worker.state, "dim"))
-        workers.add_row(name, state, Text(worker.doing), str(worker.captured))
+        label = Text(worker.state, style=STYLES.get(worker.state, "dim"))
+        workers.add_row(name, label, Text(worker.activity), str(worker.captured))
     if len(eventful) > WORKER_ROWS_MAX:
         workers.add_row("...", "", f"and {len(eventful) - WORKER_ROWS_MAX} more", "")
     both = Table.grid(padding=(0, 3))
     both.add_row(nodes, workers)
     bar = Table.grid(padding=(0, 1))
     bar.add_row(
-        ProgressBar(total=max(1, scene.messages), completed=scene.settled, width=16),
-        Text(_progress(scene)),
+        ProgressBar(total=max(1, state.messages), completed=state.settled, width=16),
+        Text(_format_progress(state)),
     )
-    story = Group(*(Text(line, style=_story_style(line)) for line in scene.story))
+    story = Group(*(Text(line, style=_event_style(line)) for line in state.events))
     return Panel(Group(both, Text(), bar, story), title="holdfast demo")
 
 
-def _story_style(line: str) -> str:
+def _event_style(line: str) -> str:
     if "STALE" in line:
         return "bold green"
     if "ACCEPTED" in line or "KILLED" in line or ": died" in line:
@@ -131,10 +133,10 @@ def _story_style(line: str) -> str:
     return "bold cyan" if "FROZEN" in line else ""
 
 
-def show_malformed(view: View, intake: Intake) -> None:
+def show_malformed(view: ProgressDisplay, parsed: ParsedMessageFile) -> None:
     """Print the malformed input lines that were skipped."""
-    for bad in intake.malformed:
-        view.say(f"line {bad.line} skipped: {bad.reason}")
-    hidden = intake.malformed_count - len(intake.malformed)
+    for bad in parsed.malformed:
+        view.print_line(f"line {bad.line} skipped: {bad.reason}")
+    hidden = parsed.malformed_count - len(parsed.malformed)
     if hidden:
-        view.say(f"and {hidden} more malformed lines")
+        view.print_line(f"and {hidden} more malformed lines")

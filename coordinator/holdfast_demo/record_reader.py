@@ -36,62 +36,62 @@ HEADER_LINES_MAX: Final = 20
 """Number of lines searched for the CSV header, which may follow a title, a date or blank lines."""
 
 _HEAD_BYTES: Final = 64 * 1024
-_PIECE_CHARS: Final = 1024 * 1024
+_CHUNK_CHARS: Final = 1024 * 1024
 _SEPARATORS: Final = (",", ";", "\t", "|")
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
-_BETWEEN_WORDS: Final = re.compile(r"[\s_-]+")
-_BETWEEN_VALUES: Final = re.compile(r"[\s,]*")
-_JSON_NAMES: Final = (".json", ".jsonl", ".ndjson")
+_WORD_SEPARATORS: Final = re.compile(r"[\s_-]+")
+_VALUE_SEPARATORS: Final = re.compile(r"[\s,]*")
+_JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
 
-_OTHER_KINDS: Final = (
+_BINARY_FILE_SIGNATURES: Final = (
     (b"PK\x03\x04", "is an Excel workbook or another packed file"),
     (b"\xd0\xcf\x11\xe0", "is an old Excel workbook"),
     (b"\x1f\x8b", "is compressed; unpack it first"),
     (b"%PDF", "is a PDF"),
     (b"SQLite format 3", "is a SQLite database"),
 )
-_SAVE_AS: Final = "save it as CSV (in Excel: CSV UTF-8)"
+_SAVE_AS_CSV_HINT: Final = "save it as CSV (in Excel: CSV UTF-8)"
 
 _decode_json = msgspec.json.Decoder().decode
 
 
-class Refused(Exception):
+class FileFormatError(Exception):
     """The file as a whole cannot be parsed; the message is meant to follow the file name."""
 
     def __init__(self, detail: str, line: int | None = None) -> None:
         super().__init__(detail if line is None else f"line {line}: {detail}")
 
 
-class Table:
+class RecordReader:
     """A reader of the records in an open file; `is_typed` is true for JSON, and false for CSV, where all values are text."""
 
     def __init__(self, file: BinaryIO, path: Path, columns: Sequence[str], optional: str) -> None:
-        """Detect the format. The `optional` column is the last cell of each record. Raises `Refused`."""
+        """Detect the format. The `optional` column is the last cell of each record. Raises `FileFormatError`."""
         self._file = file
         self._size = max(1, file.seek(0, io.SEEK_END))
         file.seek(0)
         if self._size > FILE_BYTES_MAX:
-            raise Refused(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
+            raise FileFormatError(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
         self._columns = tuple(columns)
         self._optional = optional
         head = file.read(_HEAD_BYTES)
         file.seek(0)
         self._text = io.TextIOWrapper(
-            file, encoding=_encoding(head), errors="surrogateescape", newline=""
+            file, encoding=_detect_encoding(head), errors="surrogateescape", newline=""
         )
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
         self._header = _find_header(beginning, self._columns, optional)
         first = beginning.lstrip()[:1]
-        self.is_typed = not isinstance(self._header, _Header) and (
-            first in ("[", "{") or path.suffix.lower() in _JSON_NAMES
+        self.is_typed = not isinstance(self._header, _CsvHeader) and (
+            first in ("[", "{") or path.suffix.lower() in _JSON_SUFFIXES
         )
-        self._is_by_line = first != "[" and not _goes_over_lines(beginning)
+        self._is_by_line = first != "[" and not _is_multiline_json(beginning)
 
     @property
-    def share_read(self) -> float:
+    def fraction_read(self) -> float:
         """How much of the file has been read, from 0 to 1."""
-        return min(1.0, self._file.tell() / self._size)
+        return min(1.0, self._file.log_event() / self._size)
 
     def has_more_lines_than(self, records: int) -> bool:
         """Return whether the file clearly has more than `records` records, by counting newlines before `rows` is called.
@@ -102,7 +102,7 @@ class Table:
             return False
         self._file.seek(0)
         lines = sum(
-            piece.count(b"\n") for piece in iter(lambda: self._file.read(_PIECE_CHARS), b"")
+            piece.count(b"\n") for piece in iter(lambda: self._file.read(_CHUNK_CHARS), b"")
         )
         self._file.seek(0)
         return lines > records + HEADER_LINES_MAX
@@ -110,7 +110,7 @@ class Table:
     def rows(self) -> Iterator[tuple[int, Cells]]:
         """Yield every record with the number of its first line, or raise `FileFormatError`."""
         try:
-            if isinstance(self._header, _Header):
+            if isinstance(self._header, _CsvHeader):
                 yield from self._csv_rows(self._header)
             elif not self.is_typed:
                 raise self._header
@@ -119,13 +119,15 @@ class Table:
             else:
                 yield from self._json_values()
         except UnicodeDecodeError:
-            raise Refused(f"is damaged: not all of it is text; {_SAVE_AS}") from None
+            raise FileFormatError(
+                f"is damaged: not all of it is text; {_SAVE_AS_CSV_HINT}"
+            ) from None
 
     # -- JSON ----------------------------------------------------------------------------------------------------------
 
     def _json_lines(self) -> Iterator[tuple[int, Cells]]:
         pick = itemgetter(*self._columns)
-        for number, line in _numbered(self._text):
+        for number, line in _numbered_lines(self._text):
             if len(line) > LINE_CHARS_MAX:
                 yield number, f"longer than {LINE_CHARS_MAX} bytes"
                 continue
@@ -133,89 +135,97 @@ class Table:
                 found = _decode_json(line)
                 # As many keys in the text as in the object means no duplicate or nested keys.
                 if line.count('":') == len(found) and '" ' not in line and "\t" not in line:
-                    yield number, self._with_optional(pick(found), found)
+                    yield number, self._append_optional_cell(pick(found), found)
                     continue
             except (ValueError, TypeError, KeyError, RecursionError):
                 pass  # the slower parser below reports the reason
             if line.strip():
-                yield number, self._object(line)
+                yield number, self._parse_json_record(line)
 
-    def _object(self, text: str) -> Cells:
+    def _parse_json_record(self, text: str) -> Cells:
         try:
-            found = json.loads(text, object_pairs_hook=_Pairs)
+            found = json.loads(text, object_pairs_hook=_JsonPairs)
         except (ValueError, RecursionError):
-            return "not a JSON object" if _is_clean(text) else f"not UTF-8 text; {_SAVE_AS}"
-        return self._members(found)
+            return (
+                "not a JSON object"
+                if _is_valid_utf8(text)
+                else f"not UTF-8 text; {_SAVE_AS_CSV_HINT}"
+            )
+        return self._extract_columns(found)
 
-    def _members(self, found: object) -> Cells:
-        if not isinstance(found, _Pairs):
+    def _extract_columns(self, found: object) -> Cells:
+        if not isinstance(found, _JsonPairs):
             return "not a JSON object"
         members = dict(found)
         if len(members) == len(found) and all(map(members.__contains__, self._columns)):
-            return self._with_optional([members[column] for column in self._columns], members)
+            return self._append_optional_cell(
+                [members[column] for column in self._columns], members
+            )
         members = {}
         for name, value in found:
-            column = _column(name)
+            column = _normalize_column(name)
             if column in members and column in (*self._columns, self._optional):
                 return f"{column}: appears twice"
             members[column] = value
         return [members.get(column) for column in (*self._columns, self._optional)]
 
-    def _with_optional(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
+    def _append_optional_cell(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
         """Append the optional member, under any spelling of its name, to the required cells."""
         if len(members) == len(cells):
             return (*cells, None)
-        values = [value for name, value in members.items() if _column(name) == self._optional]
+        values = [
+            value for name, value in members.items() if _normalize_column(name) == self._optional
+        ]
         if len(values) > 1:
             return f"{self._optional}: appears twice"
         return (*cells, values[0] if values else None)
 
     def _json_values(self) -> Iterator[tuple[int, Cells]]:
         """Stream the records of a JSON array or of multi-line JSON objects, reading in chunks."""
-        scan = json.JSONDecoder(object_pairs_hook=_Pairs).raw_decode
-        text, place, counted, line = self._text.read(_PIECE_CHARS), 0, 0, 1
+        scan = json.JSONDecoder(object_pairs_hook=_JsonPairs).raw_decode
+        text, place, counted, line = self._text.read(_CHUNK_CHARS), 0, 0, 1
         is_array = text.lstrip().startswith("[")
         if is_array:
             place = text.index("[") + 1
         while True:
             if len(text) - place < _HEAD_BYTES:
                 line += text.count("\n", counted, place)
-                text, place, counted = text[place:] + self._text.read(_PIECE_CHARS), 0, 0
-            between = _BETWEEN_VALUES.match(text, place)
+                text, place, counted = text[place:] + self._text.read(_CHUNK_CHARS), 0, 0
+            between = _VALUE_SEPARATORS.match(text, place)
             place = place if between is None else between.end()
             line += text.count("\n", counted, place)
             counted = place
             if place == len(text):
                 if is_array:
-                    raise Refused(
+                    raise FileFormatError(
                         "the array ends without its ]: the file was cut off; export it again", line
                     )
                 return
             if is_array and text[place] == "]":
                 if text[place + 1 :].strip():
-                    raise Refused("unexpected data after the array; remove it", line)
+                    raise FileFormatError("unexpected data after the array; remove it", line)
                 return
             try:
                 found, place = scan(text, place)
             except (ValueError, RecursionError):
-                raise Refused("invalid JSON; export the file again", line) from None
-            yield line, self._members(found)
+                raise FileFormatError("invalid JSON; export the file again", line) from None
+            yield line, self._extract_columns(found)
 
     # -- CSV -----------------------------------------------------------------------------------------------------------
 
-    def _csv_rows(self, header: _Header) -> Iterator[tuple[int, Cells]]:
+    def _csv_rows(self, header: _CsvHeader) -> Iterator[tuple[int, Cells]]:
         last = [""]
 
         def lines() -> Iterator[str]:
-            for number, line in _numbered(self._text):
+            for number, line in _numbered_lines(self._text):
                 if number > header.line:
                     if len(line) > LINE_CHARS_MAX:
-                        raise Refused(f"longer than {LINE_CHARS_MAX} bytes", number)
+                        raise FileFormatError(f"longer than {LINE_CHARS_MAX} bytes", number)
                     last[0] = line
                     yield line
 
         reader = csv.reader(lines(), delimiter=header.separator, strict=True)
-        pick, width = itemgetter(*header.places), header.width
+        pick, width = itemgetter(*header.indexes), header.width
         read = 0
         while True:
             try:
@@ -225,63 +235,65 @@ class Table:
                         if any(picked := pick(cells)):
                             yield number, picked + header.absent
                     elif any(map(str.strip, cells)):
-                        yield number, _fitted(cells, header)
+                        yield number, _fit_to_header(cells, header)
             except csv.Error:
                 number, several = header.line + read + 1, reader.line_num > read + 1
                 read = reader.line_num
                 if several or last[0].count('"') % 2:
                     detail = "a quotation mark opens a cell that is never closed; close it, or write the mark twice"
-                    raise Refused(detail, number) from None
+                    raise FileFormatError(detail, number) from None
                 yield number, "not CSV: a quotation mark inside a quoted cell must be written twice"
             else:
                 return
 
 
-class _Pairs(list[tuple[str, Any]]):
+class _JsonPairs(list[tuple[str, Any]]):
     """The key-value pairs of a JSON object in file order, including duplicate keys."""
 
 
-class _Header:
+class _CsvHeader:
     """The header of a CSV file: its line, its separator, and the index of each requested column."""
 
     def __init__(self, line: int, separator: str, names: list[str], columns: Sequence[str]) -> None:
         self.line = line
         self.separator = separator
         self.width = len(names)
-        self.places = [names.index(column) for column in columns if column in names]
-        self.absent = (None,) * (len(columns) - len(self.places))
+        self.indexes = [names.index(column) for column in columns if column in names]
+        self.absent = (None,) * (len(columns) - len(self.indexes))
         """The cell of the optional column, if the file does not have that column."""
 
 
 @contextmanager
-def opened(path: Path, columns: Sequence[str], optional: str) -> Iterator[Table]:
+def open_records(path: Path, columns: Sequence[str], optional: str) -> Iterator[RecordReader]:
     """Open a CSV or JSON file for reading records, or raise `FileFormatError` or `OSError`."""
     with path.open("rb") as file:
-        yield Table(file, path, columns, optional)
+        yield RecordReader(file, path, columns, optional)
 
 
-def _encoding(head: bytes) -> str:
-    for mark, what in _OTHER_KINDS:
+def _detect_encoding(head: bytes) -> str:
+    for mark, what in _BINARY_FILE_SIGNATURES:
         if head.startswith(mark):
-            raise Refused(what if ";" in what else f"{what}; {_SAVE_AS}")
+            raise FileFormatError(what if ";" in what else f"{what}; {_SAVE_AS_CSV_HINT}")
     try:
         return text_encoding.encoding_of(head)
     except text_encoding.NotText as error:
-        raise Refused(str(error)) from None
+        raise FileFormatError(str(error)) from None
 
 
-def _find_header(beginning: str, columns: Sequence[str], optional: str) -> _Header | Refused:
+def _find_header(
+    beginning: str, columns: Sequence[str], optional: str
+) -> _CsvHeader | FileFormatError:
     """Return the CSV header, or an error that names the columns missing from the closest line."""
     lines = beginning.splitlines()[:HEADER_LINES_MAX]
     nearest: tuple[int, int, list[str]] = (0, 1, list(columns))
     separators: Sequence[str] = _SEPARATORS
     for number, line in enumerate(lines, 1):
-        said = _SEPARATOR_LINE.fullmatch(line) if number == 1 else None
-        if said is not None:
-            separators = said[1]
+        declared = _SEPARATOR_LINE.fullmatch(line) if number == 1 else None
+        if declared is not None:
+            separators = declared[1]
             continue
         for separator in separators:
-            names = [_column(cell) for cell in _cells(line, separator)]
+            names = [_normalize_column(cell) for cell in _split_csv_line(line, separator)]
             missing = [column for column in columns if column not in names]
             if len(missing) < len(columns) and len(columns) - len(missing) > nearest[0]:
                 nearest = (len(columns) - len(missing), number, missing)
@@ -290,18 +302,20 @@ def _find_header(beginning: str, columns: Sequence[str], optional: str) -> _Head
             known = (*columns, optional)
             twice = next((column for column in known if names.count(column) > 1), None)
             if twice is not None:
-                raise Refused(f"the column {twice} appears twice; keep the right one", number)
-            above = [_cells(each, separator) for each in lines[: number - 1]]
+                raise FileFormatError(
+                    f"the column {twice} appears twice; keep the right one", number
+                )
+            above = [_split_csv_line(each, separator) for each in lines[: number - 1]]
             if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in above):
-                raise Refused("the header is below data; move it to the top", number)
-            return _Header(number, separator, names, known)
+                raise FileFormatError("the header is below data; move it to the top", number)
+            return _CsvHeader(number, separator, names, known)
     _, number, missing = nearest
     first = next((number for number, line in enumerate(lines, 1) if line.strip()), 1)
     detail = f"the header lacks {', '.join(missing)}; the first line must name the columns: {','.join(columns)}"
-    return Refused(detail, number if nearest[0] else first)
+    return FileFormatError(detail, number if nearest[0] else first)
 
 
-def _cells(line: str, separator: str) -> list[str]:
+def _split_csv_line(line: str, separator: str) -> list[str]:
     try:
         return next(csv.reader([line], delimiter=separator), [])
     except csv.Error:
@@ -309,21 +323,21 @@ def _cells(line: str, separator: str) -> list[str]:
 
 
 @lru_cache(maxsize=256)
-def _column(name: str) -> str:
+def _normalize_column(name: str) -> str:
     """Normalize a column name, so that `Payment ID` matches `payment_id`."""
-    return _BETWEEN_WORDS.sub("_", spelling.as_seen(name).casefold())
+    return _WORD_SEPARATORS.sub("_", spelling.as_seen(name).casefold())
 
 
-def _fitted(cells: list[str], header: _Header) -> Cells:
+def _fit_to_header(cells: list[str], header: _CsvHeader) -> Cells:
     """Fit a CSV row to the header's width, because spreadsheets drop or add trailing empty cells."""
     if any(map(str.strip, cells[header.width :])):
         detail = f"{len(cells)} fields where the header has {header.width}"
         return f"{detail}; a cell with {header.separator!r} in it must be in quotation marks"
-    picked = [cells[place] if place < len(cells) else None for place in header.places]
+    picked = [cells[place] if place < len(cells) else None for place in header.indexes]
     return (*picked, *header.absent)
 
 
-def _numbered(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:
+def _numbered_lines(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:
     """Yield the lines of a file with one-based numbers, truncating overlong lines."""
     number = 0
     readline = text.readline
@@ -335,7 +349,7 @@ def _numbered(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:
         yield number, line
 
 
-def _goes_over_lines(beginning: str) -> bool:
+def _is_multiline_json(beginning: str) -> bool:
     """Return whether the first JSON object spans several lines, as in pretty-printed files."""
     text = beginning.lstrip()
     if not text.startswith("{"):
@@ -347,6 +361,6 @@ def _goes_over_lines(beginning: str) -> bool:
     return "\n" in text[:end]
 
 
-def _is_clean(text: str) -> bool:
+def _is_valid_utf8(text: str) -> bool:
     """Return whether `text` was decoded without invalid UTF-8 bytes."""
     return not any("\udc80" <= character <= "\udcff" for character in text)
