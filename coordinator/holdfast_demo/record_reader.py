@@ -91,7 +91,7 @@ class RecordReader:
     @property
     def fraction_read(self) -> float:
         """How much of the file has been read, from 0 to 1."""
-        return min(1.0, self._file.log_event() / self._size)
+        return min(1.0, self._file.tell() / self._size)
 
     def has_more_lines_than(self, records: int) -> bool:
         """Return whether the file clearly has more than `records` records, by counting newlines before `rows` is called.

@@ -247,7 +247,7 @@ def test_a_node_that_others_reach_needs_a_secret_and_identities(
         return
     error = refused(tmp_path, content)
     assert ("needs a secret" in str(error)) == (not secret)
-    assert ("under access who may call" in str(error)) == (secret and not who)
+    assert ("list the allowed clients under access" in str(error)) == (secret and not who)
     assert INSECURE in str(error)
 
 

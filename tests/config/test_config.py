@@ -194,7 +194,7 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
         (
             {"limits": {"wait_ms_max": 29_999}},
             "$.limits.wait_ms_max",
-            "is less than 30000, for which clients wait in one call",
+            "is less than 30000, the wait in ms that clients request per call",
         ),
         ({"limits": {"quotas": 1}}, "$.limits.quotas", "there is no such limit"),
         ({"quotas": {"prefix": "p"}}, "$.quotas", "Expected `array`, got `object`"),
@@ -202,18 +202,18 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
         (
             {"quotas": [{"holds": 1}]},
             "$.quotas[0]",
-            "exactly one of two ways: prefix (of keys) or owner",
+            "must set exactly one of prefix and owner",
         ),
         ({"quotas": [{"prefix": "p", "owner": "o", "holds": 1}]}, "$.quotas[0]", "exactly one"),
         (
             {"quotas": [{"prefix": "p"}]},
             "$.quotas[0]",
-            "bounds nothing; give one of sessions, holds",
+            "sets no limit; set one of sessions, holds",
         ),
         (
             {"quotas": [{"prefix": "", "holds": 1}]},
             "$.quotas[0].prefix",
-            "'' is not of 1 to 512 bytes",
+            "'' must be 1 to 512 bytes",
         ),
         ({"quotas": [{"owner": "o" * 257, "holds": 1}]}, "$.quotas[0].owner", "1 to 256 bytes"),
         ({"quotas": [{"prefix": "p", "holds": 0}]}, "$.quotas[0].holds", "0 is outside 1 to"),
@@ -226,7 +226,7 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
         (
             {"quotas": [{"prefix": "p", "sessions": 1}]},
             "$.quotas[0].sessions",
-            "goes with owner only",
+            "requires owner instead of prefix",
         ),
         (
             {"quotas": [{"prefix": "p", "holds": 1}, {"prefix": "p", "waiters": 1}]},
@@ -262,9 +262,9 @@ def test_each_wrong_setting_is_named_with_its_path_and_value(write, change, path
         ("raft", "127.0.0.1:99999999999999999999", "port outside 1 to 65535"),
         ("raft", "127.0.0.1:-1", "has no port number"),
         ("raft", "127.0.0.1:\u0663\u0663", "has no port number"),
-        ("raft", "::1:7701", "stands in brackets"),
-        ("raft", "[no]:7701", "stands in brackets"),
-        ("raft", "[127.0.0.1]:7701", "stands in brackets"),
+        ("raft", "::1:7701", "must be in brackets"),
+        ("raft", "[no]:7701", "must be in brackets"),
+        ("raft", "[127.0.0.1]:7701", "must be in brackets"),
         ("raft", "a b:7701", "no valid host name"),
         ("raft", "http://127.0.0.1:7701", "is not host:port"),
         ("raft", 7701, "Expected `str`, got `int`: 7701"),
@@ -296,7 +296,7 @@ def test_a_missing_or_unknown_part_of_a_node_is_named(write):
     raw = good()
     del raw["nodes"][2]["raft"]
     error = refused(write(raw))
-    assert (error.path, error.detail) == ("$.nodes[2].raft", "is required and is not there")
+    assert (error.path, error.detail) == ("$.nodes[2].raft", "is required but missing")
 
 
 def test_too_many_nodes_are_refused(write):
@@ -357,7 +357,7 @@ def test_nobody_can_connect_to_every_address_at_once(write):
     """0.0.0.0 is where to listen; the other nodes need where to connect. For HTTP it works, with a warning."""
     raw = good() | {"secret": SECRET}
     raw["nodes"][0]["raft"] = "0.0.0.0:7701"
-    assert "no address that the other nodes can connect to" in str(refused(write(raw)))
+    assert "a wildcard address, which other nodes cannot connect to" in str(refused(write(raw)))
     raw = good() | {"secret": SECRET, "access": ACCESS}
     raw["nodes"][0]["http"] = "0.0.0.0:7601"
     warning, _ = load(write(raw), {}).warnings

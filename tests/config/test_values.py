@@ -94,9 +94,9 @@ def test_data_that_lies_in_a_folder_named_like_the_home_sign_stays_in_use(tmp_pa
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("epoch: 010", ":5: $.epoch: 010 is 8 to YAML, and 10 to most people; write 8 or 10"),
-        ("limits: {list_limit_max: 10:00}", "10:00 is the time 600 to YAML; write 600, or"),
-        ("timing: {heartbeat_ms: 0100}", "0100 is 64 to YAML, and 100 to most people"),
+        ("epoch: 010", ":5: $.epoch: YAML reads 010 as octal, giving 8; write 8 or 10"),
+        ("limits: {list_limit_max: 10:00}", "YAML reads 10:00 as base 60, giving 600; write 600, or"),
+        ("timing: {heartbeat_ms: 0100}", "YAML reads 0100 as octal, giving 64; write 64 or 100"),
         ("timing: {heartbeat_ms: 1s}", "write 1000 (milliseconds)"),
         ("limits: {ttl_ms_max: 2 h}", "write 7200000 (milliseconds)"),
         ("limits: {body_bytes_max: 1 MiB}", "write 1048576 (bytes)"),
@@ -106,11 +106,11 @@ def test_data_that_lies_in_a_folder_named_like_the_home_sign_stays_in_use(tmp_pa
         ("snapshots: {after_entries: '100'}", "write 100 without quotation marks"),
         ("snapshots: {after_entries: 100 entries}", "write the number alone"),
         ("log: {level: warn}", "'warn'; it may be debug, info, warning, error"),
-        ("log: info", "its settings stand below it, one a line, as name: value"),
+        ("log: info", "put its settings below it, one per line, as name: value"),
         ("quotas: {owner: x}", "it is a list: each entry begins with a hyphen and a space"),
         (
             "quotas: [{owner: no, holds: 1}]",
-            "YAML reads yes, no, on and off so; write it in quotation marks",
+            "YAML reads yes, no, on and off as booleans; write it in quotation marks",
         ),
         ("quotas: [{owner: 0123, holds: 1}]", "got `int`: 0123; write it in quotation marks"),
         ("quotas: [{owner: “web”, holds: 1}]", "has typographic quotation marks"),
@@ -135,7 +135,7 @@ def test_what_has_no_single_meaning_is_refused_with_what_to_write(
 
 
 def test_a_required_setting_that_is_empty_is_named(tmp_path: Path) -> None:
-    assert "~ alone, which means nothing" in refused(tmp_path, TEXT.replace("./data", "~"))
+    assert "~, which YAML reads as null" in refused(tmp_path, TEXT.replace("./data", "~"))
 
 
 def test_a_legacy_code_page_is_named_with_its_line(tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_a_quota_has_a_name_for_metrics_or_its_place(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "words"),
-    [("'7'", "would be taken for a place"), ("a b", "is not a name"), ("x", "is the name of another quota, too")],
+    [("'7'", "numbers label unnamed quotas"), ("a b", "is not a name"), ("x", "is the name of another quota, too")],
 )  # fmt: skip
 def test_a_name_that_says_nothing_is_refused(tmp_path: Path, name: str, words: str) -> None:
     quotas = f"quotas: [{{prefix: a, holds: 1, name: x}}, {{prefix: b, holds: 1, name: {name}}}]\n"

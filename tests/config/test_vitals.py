@@ -131,6 +131,6 @@ def test_a_format_level_that_this_version_does_not_know_is_refused(
     tmp_path: Path, level: int
 ) -> None:
     with pytest.raises(
-        config.ConfigError, match=f"outside 1 to {HIGHEST}, the levels that this version"
+        config.ConfigError, match=f"outside 1 to {HIGHEST}, the format levels that this version"
     ):
         written(tmp_path, format_level_max=level)

@@ -125,7 +125,7 @@ def test_going_back_to_the_queue_counts_as_no_retry_of_the_task(celery: Running)
     it."""
     seen: list[tuple[int, int]] = []
     gone_back = threading.Event()
-    original = LockedTask._go_back
+    original = LockedTask._requeue
 
     def go_back(self: Any, error: holdfast.HoldfastError) -> None:
         gone_back.set()
@@ -266,7 +266,7 @@ def test_a_task_that_names_no_lock_is_refused_when_it_is_made(app: Celery) -> No
     def unlocked(payment: str) -> None:
         raise AssertionError(payment)
 
-    with pytest.raises(ImproperlyConfigured, match="says no `lock`"):
+    with pytest.raises(ImproperlyConfigured, match="has no `lock`"):
         _ = app.task(shared=False, base=LockedTask)(unlocked).name
     with pytest.raises(ValueError, match="no argument 'customer'"):
         _ = app.task(shared=False, base=LockedTask, name="odd", lock="c/{customer}")(unlocked).name

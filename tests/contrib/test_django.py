@@ -200,7 +200,7 @@ def test_what_is_not_configured_is_said_with_its_name() -> None:
         pytest.raises(ImproperlyConfigured, match="HOLDFAST_ADDRESS"),
     ):
         call_command(command(never))
-    with pytest.raises(ImproperlyConfigured, match="says no `lock`"):
+    with pytest.raises(ImproperlyConfigured, match="has no `lock`"):
         call_command(command(never, lock=None))
 
 

@@ -147,21 +147,21 @@ def rows(*lines: str) -> bytes:
     [
         (
             rows("8.8E+15,a,collect,100,EUR"),
-            r"line 2: payment_id '8\.8E\+15' is what a spreadsheet left",
+            r"line 2: payment_id '8\.8E\+15' is a long number that a spreadsheet has rounded",
         ),
         (
             rows("p1,8,8E+15,collect,100,EUR").replace(b"8,8E", b'"8,8E').replace(b"15,", b'15",'),
             r"line 2: customer '8,8E\+15'",
         ),
-        (rows("#NAME?,a,collect,100,EUR"), "line 2: payment_id '#NAME[?]' is a spreadsheet's mark"),
+        (rows("#NAME?,a,collect,100,EUR"), "line 2: payment_id '#NAME[?]' is a spreadsheet error marker"),
         (
             rows("0071,a,collect,5,EUR", "72,b,collect,5,EUR"),
             "line 3: .* leading zeros.* write '0072'",
         ),
-        (rows("71.0,a,collect,5,EUR", "72.0,b,collect,5,EUR"), "line 2: .* was taken for a number"),
+        (rows("71.0,a,collect,5,EUR", "72.0,b,collect,5,EUR"), "line 2: .* was converted to a floating-point number"),
         (
             rows(*(f"{number}00,a,collect,5,EUR" for number in range(10**14, 10**14 + 3))),
-            "line 2: .* ends in zeros, as all long ones here do: a spreadsheet keeps 15 digits",
+            "line 2: .* ends in zeros, as all long ids in this file do: a spreadsheet keeps 15 digits",
         ),
         (
             rows("p1,a,collect,29,EUR", "p2,a,collect,514.47,EUR"),
@@ -169,18 +169,18 @@ def rows(*lines: str) -> bytes:
         ),
         (rows('p1,a,collect,"1.999,00",EUR'), "line 2: amount '1.999,00' is not in minor units"),
         (rows("p1,a,collect,€29,EUR"), "line 2: amount '€29' is not in minor units"),
-        (rows("p1,a,collect,1E+05,EUR"), r"line 2: amount '1E\+05' is what a spreadsheet left"),
+        (rows("p1,a,collect,1E+05,EUR"), r"line 2: amount '1E\+05' is a long number that a spreadsheet has rounded"),
         (
             rows("p1,a,collect,5,EUR", "p1 ,b,collect,5,EUR"),
-            "line 3: payment 'p1' .* is not payment 'p1' of line 2 .*one customer",
+            "line 3: payment 'p1' .* is not payment 'p1' of line 2 .*the same customer",
         ),
         (
             rows("p1,a,collect,5,EUR", "p1,a,collect,6,EUR"),
-            "one payment has one collect with one amount",
+            "all collect messages of a payment must have the same amount",
         ),
         (
             rows("p1,a,collect,5,EUR", "p1,a,refund,5,USD"),
-            "one payment has one customer and one currency",
+            "all messages of a payment must have the same customer and currency",
         ),
         (
             rows("p1,a,collect,5,EUR", "p1,a,refund,2,EUR", "p1,a,refund,3,EUR"),
@@ -192,9 +192,9 @@ def rows(*lines: str) -> bytes:
         ),
         (
             f"{HEADER},amount\np1,a,collect,5,EUR,6\n".encode(),
-            "line 1: the column amount stands twice",
+            "line 1: the column amount appears twice",
         ),
-        (f"p1,a,collect,5,EUR\n{HEADER}\n".encode(), "line 2: the header stands below data"),
+        (f"p1,a,collect,5,EUR\n{HEADER}\n".encode(), "line 2: the header is below data"),
         (
             rows('p1,"a,collect,5,EUR', "p2,b,collect,5,EUR"),
             "line 2: a quotation mark opens a cell",
@@ -209,7 +209,7 @@ def rows(*lines: str) -> bytes:
         ),
         (b"PK\x03\x04...", "is an Excel workbook or another packed file; save it as CSV"),
         (b'[{"payment_id":"p1"},\n', "line 2: the array ends without its ]"),
-        (b'[{"payment_id":"p1"},\n{"payment_id"]', "line 2: this is no JSON"),
+        (b'[{"payment_id":"p1"},\n{"payment_id"]', "line 2: invalid JSON"),
         (
             json.dumps(GOOD | {"amount": 19.99}).encode(),
             "line 1: amount '19.99' is not in minor units",
@@ -277,7 +277,7 @@ def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
         (GOOD | {"amount": 0}, "amount: between"),
         (GOOD | {"amount": 10**12 + 1}, "amount: between"),
         (GOOD | {"currency": "€"}, "currency: three letters"),
-        (b'{"payment_id":"p","amount":5,"amount":6}', "amount: stands twice"),
+        (b'{"payment_id":"p","amount":5,"amount":6}', "amount: appears twice"),
         (GOOD | {"customer": "a\u200bb"}, "customer: contains a zero width space"),
         (GOOD | {"action": "capture"}, "action: collect or refund"),
         (GOOD | {"action": ["collect"]}, "action: collect or refund"),
@@ -326,7 +326,7 @@ def test_a_file_far_beyond_the_bound_is_refused_before_it_is_read(
 ) -> None:
     """Its lines are counted first: nobody waits for a verdict on messages that are not taken."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
-    monkeypatch.setattr(module, "_Judge", None)
+    monkeypatch.setattr(module, "_MessageValidator", None)
     with pytest.raises(MessagesError, match="more than 2 messages"):
         read_messages(write(tmp_path / "m.jsonl", *[GOOD] * 30))
 

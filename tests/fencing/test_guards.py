@@ -189,14 +189,14 @@ def test_a_holder_waits_for_the_one_before_and_the_later_fence_wins(guarded: OnD
 @pytest.mark.parametrize("fence", [None, True, "7", 7.0])
 def test_what_is_not_an_integer_is_refused_by_type(guard: Guard, fence: object) -> None:
     """No fence (a lock with several holders) is no fence; it never counts as zero or as allowed."""
-    with pytest.raises(TypeError, match="a fence is an integer"):
+    with pytest.raises(TypeError, match="a fence must be an integer"):
         guard.raise_floor("k", fence)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("fence", [0, -1, 2**53])
 def test_a_fence_out_of_range_is_refused(guard: Guard, fence: int) -> None:
     """Tokens start at 1 and stay below 2**53."""
-    with pytest.raises(ValueError, match="a fence is between"):
+    with pytest.raises(ValueError, match="a fence must be between"):
         guard.raise_floor("k", fence)
 
 
@@ -299,7 +299,7 @@ def test_another_driver_is_refused_with_a_sentence() -> None:
     """What nobody has tried is not claimed."""
     with pytest.raises(NotImplementedError, match="postgresql and sqlite, not on pymysql"):
         DbapiGuard(_driver("pymysql", "pyformat"))
-    with pytest.raises(ValueError, match="a table is named by"):
+    with pytest.raises(ValueError, match="a table name must be"):
         DbapiGuard(sqlite3, table="fences; DROP TABLE fences")
 
 
@@ -327,7 +327,7 @@ def test_each_parameter_style_of_pep_249_is_spoken(
 
 
 def test_a_parameter_style_of_nobody_is_refused() -> None:
-    with pytest.raises(NotImplementedError, match="none of PEP 249"):
+    with pytest.raises(NotImplementedError, match="not defined by PEP 249"):
         render_statement("{key}", {"key": 1}, table="t", paramstyle="mustache")
 
 

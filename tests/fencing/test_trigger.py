@@ -80,7 +80,7 @@ def test_a_stale_write_that_asked_nobody_is_refused(connection: Connection, stat
 def test_a_write_without_a_fence_is_refused(connection: Connection, statement: str) -> None:
     """Code that forgot even to say its fence does not pass as whoever wrote the row before."""
     write(connection, 34, UPDATE)
-    with pytest.raises(psycopg.DatabaseError, match="has not said its fence") as caught:
+    with pytest.raises(psycopg.DatabaseError, match="has not set its fence") as caught:
         write(connection, None, statement)
     assert caught.value.diag.sqlstate == postgres.NO_FENCE
     assert postgres.stale_of(caught.value) is None
@@ -102,7 +102,7 @@ def test_the_holder_writes_and_its_fence_is_the_floor(
 def test_the_fence_ends_with_its_transaction(connection: Connection) -> None:
     """What a session remembered would be said by the next worker that a pooler gives it to."""
     write(connection, 34, INSERT)
-    with pytest.raises(psycopg.DatabaseError, match="has not said its fence"):
+    with pytest.raises(psycopg.DatabaseError, match="has not set its fence"):
         write(connection, None, INSERT)
     with connection.transaction():
         connection.execute("SET LOCAL holdfast.fence = '34'")  # what any language can send
@@ -165,7 +165,7 @@ def test_a_row_without_a_key_is_refused(connection: Connection, statement: str) 
 
 def test_emptying_the_table_is_refused(connection: Connection) -> None:
     """TRUNCATE fires no trigger for rows; it would be the way around."""
-    with pytest.raises(psycopg.DatabaseError, match="is not truncated"):
+    with pytest.raises(psycopg.DatabaseError, match="cannot be truncated"):
         write(connection, 99, "TRUNCATE captures")
 
 
@@ -266,12 +266,12 @@ def test_a_temporary_table_cannot_stand_in_for_the_floors(connection: Connection
     ("table", "key", "reason"),
     [
         ("captures", "no column", "at least one column"),
-        ("captures", "{}", "names columns as"),
-        ("captures", "{a!r}", "names columns as"),
-        ("captures", "{a:>3}", "names columns as"),
-        ("captures", "$holdfast$ {a}", "without"),
-        ("captures", "100%/{a}", "without"),
-        ("captures", "back\\slash/{a}", "without"),
+        ("captures", "{}", "allows only plain"),
+        ("captures", "{a!r}", "allows only plain"),
+        ("captures", "{a:>3}", "allows only plain"),
+        ("captures", "$holdfast$ {a}", "must not contain"),
+        ("captures", "100%/{a}", "must not contain"),
+        ("captures", "back\\slash/{a}", "must not contain"),
         ("x" * 60, "{a}", "does not fit"),
         ("", "{a}", "does not fit"),
     ],

@@ -88,7 +88,7 @@ return #KEYS
     ],
 )
 async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -> None:
-    assert await say("EVAL", script, 0) == run_script
+    assert await say("EVAL", script, 0) == answer
 
 
 @pytest.mark.parametrize(
@@ -96,11 +96,11 @@ async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -
     [
         ("while true do end", "more than 20000 steps"),
         ("while true do pcall(function() while true do end end) end", "more than 20000 steps"),
-        ("local s = 'x' while true do s = s .. s end", "text of more than 65536 bytes"),
+        ("local s = 'x' while true do s = s .. s end", "a string of more than 65536 bytes"),
         ("local function f() return f() end return f()", "too deeply"),
         ("return " + "(" * 500 + "1" + ")" * 500, "nested too deeply"),
         ("return {{{{{{{{{{{1}}}}}}}}}}}", "too deeply"),
-        ("return os.time()", "'os' is not known here"),
+        ("return os.time()", "'os' is not defined"),
         ("return string.rep('x', 9)", "attempt to call a nil value"),
         ("x = 1", "global variable 'x'"),
         ("redis = 1", "global variable 'redis'"),
@@ -108,7 +108,7 @@ async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -
         ("\n\nif x", "line 3"),
         ("return nil .. 'a'", "concatenate a nil value"),
         ("return {} < 1", "compare table with number"),
-        ("return 1e300", "no integer"),
+        ("return 1e300", "outside the 64-bit integer range"),
         ("return redis.call('hset', KEYS[1], 'a', 'b')", "serves locks"),
         ("return redis.call()", "at least one argument"),
         ("return redis.call(KEYS)", "strings or integers"),

@@ -64,11 +64,11 @@ class AmbiguousInteger:
         """The error message that explains how to write the number unambiguously."""
         if ":" in self.literal:
             return (
-                f"YAML reads {self.literal} as the base-60 number {self.value}; write {self.value}, or the number that "
+                f"YAML reads {self.literal} as base 60, giving {self.value}; write {self.value}, or the number that "
                 "you mean"
             )
         decimal = int(self.literal.replace("_", ""))
-        return f"YAML reads {self.literal} as the octal number {self.value}; write {self.value} or {decimal}"
+        return f"YAML reads {self.literal} as octal, giving {self.value}; write {self.value} or {decimal}"
 
 
 def mark_ambiguous_integer(literal: str, value: int) -> int | AmbiguousInteger:
