@@ -267,11 +267,11 @@ def test_who_says_it_in_plain_words_gets_it(tmp_path: Path, http: str, raft: str
 def test_identities_without_encryption_are_a_warning(tmp_path: Path) -> None:
     """Something else may encrypt it. On this machine nobody listens."""
     content = raw("10.0.0.1:7601", secret=SECRET, access=access())
-    assert any("can be read on the way" in each for each in loaded(tmp_path, content).warnings)
+    assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).warnings)
     content["http_tls"] = TLS
-    assert not any("can be read" in each for each in loaded(tmp_path, content).warnings)
+    assert not any("unencrypted" in each for each in loaded(tmp_path, content).warnings)
     here = loaded(tmp_path, raw(access=access()))
-    assert not any("can be read" in each for each in here.warnings)
+    assert not any("unencrypted" in each for each in here.warnings)
 
 
 # -- anything at all -------------------------------------------------------------------------------------------------------

@@ -95,7 +95,10 @@ def test_data_that_lies_in_a_folder_named_like_the_home_sign_stays_in_use(tmp_pa
     ("line", "words"),
     [
         ("epoch: 010", ":5: $.epoch: YAML reads 010 as octal, giving 8; write 8 or 10"),
-        ("limits: {list_limit_max: 10:00}", "YAML reads 10:00 as base 60, giving 600; write 600, or"),
+        (
+            "limits: {list_limit_max: 10:00}",
+            "YAML reads 10:00 as base 60, giving 600; write 600, or",
+        ),
         ("timing: {heartbeat_ms: 0100}", "YAML reads 0100 as octal, giving 64; write 64 or 100"),
         ("timing: {heartbeat_ms: 1s}", "write 1000 (milliseconds)"),
         ("limits: {ttl_ms_max: 2 h}", "write 7200000 (milliseconds)"),
@@ -180,7 +183,7 @@ def test_a_secret_is_what_its_owner_sees(tmp_path: Path, data: bytes) -> None:
     file.chmod(0o600)
     loaded = load(write(tmp_path, f"{TEXT}secret_file: secret\n"), {})
     assert loaded.secret.reveal() == SECRET.encode()
-    assert any("save the file without it before you upgrade" in each for each in loaded.warnings)
+    assert any("remove it before a rolling upgrade" in each for each in loaded.warnings)
 
 
 def test_an_empty_variable_beside_the_other_is_not_set(tmp_path: Path) -> None:

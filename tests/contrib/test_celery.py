@@ -136,7 +136,7 @@ def test_going_back_to_the_queue_counts_as_no_retry_of_the_task(celery: Running)
         return "done"
 
     with celery.locks.client() as client, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LockedTask, "_go_back", go_back)
+        patch.setattr(LockedTask, "_requeue", go_back)
         assert client.acquire_lock("k")
         result = celery.send(celery.collect, "k", body)
         assert gone_back.wait(RESULT_WITHIN_SECONDS)

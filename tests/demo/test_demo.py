@@ -208,11 +208,11 @@ async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
     async def play(*_):
         asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGINT)
         await runner._until_cancelled()
-        return "the figures"
+        return "the report"
 
     monkeypatch.setattr(runner, "_play", play)
     ended = runner._run_until_signalled(None, None, tmp_path, None, runner._Output())
-    assert await ended == "the figures"
+    assert await ended == "the report"
 
 
 async def test_a_demo_that_nobody_reads_ends_as_with_ctrl_c(monkeypatch, tmp_path):

@@ -153,12 +153,18 @@ def rows(*lines: str) -> bytes:
             rows("p1,8,8E+15,collect,100,EUR").replace(b"8,8E", b'"8,8E').replace(b"15,", b'15",'),
             r"line 2: customer '8,8E\+15'",
         ),
-        (rows("#NAME?,a,collect,100,EUR"), "line 2: payment_id '#NAME[?]' is a spreadsheet error marker"),
+        (
+            rows("#NAME?,a,collect,100,EUR"),
+            "line 2: payment_id '#NAME[?]' is a spreadsheet error marker",
+        ),
         (
             rows("0071,a,collect,5,EUR", "72,b,collect,5,EUR"),
             "line 3: .* leading zeros.* write '0072'",
         ),
-        (rows("71.0,a,collect,5,EUR", "72.0,b,collect,5,EUR"), "line 2: .* was converted to a floating-point number"),
+        (
+            rows("71.0,a,collect,5,EUR", "72.0,b,collect,5,EUR"),
+            "line 2: .* was converted to a floating-point number",
+        ),
         (
             rows(*(f"{number}00,a,collect,5,EUR" for number in range(10**14, 10**14 + 3))),
             "line 2: .* ends in zeros, as all long ids in this file do: a spreadsheet keeps 15 digits",
@@ -169,7 +175,10 @@ def rows(*lines: str) -> bytes:
         ),
         (rows('p1,a,collect,"1.999,00",EUR'), "line 2: amount '1.999,00' is not in minor units"),
         (rows("p1,a,collect,€29,EUR"), "line 2: amount '€29' is not in minor units"),
-        (rows("p1,a,collect,1E+05,EUR"), r"line 2: amount '1E\+05' is a long number that a spreadsheet has rounded"),
+        (
+            rows("p1,a,collect,1E+05,EUR"),
+            r"line 2: amount '1E\+05' is a long number that a spreadsheet has rounded",
+        ),
         (
             rows("p1,a,collect,5,EUR", "p1 ,b,collect,5,EUR"),
             "line 3: payment 'p1' .* is not payment 'p1' of line 2 .*the same customer",

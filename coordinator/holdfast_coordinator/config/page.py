@@ -280,10 +280,16 @@ def _setting_cells(field: SettingField, setting: SettingDoc | None) -> tuple[str
 def _limit_rows(owner: type) -> list[tuple[str, str, str, str, str]]:
     docs = attribute_docstrings(owner)
     return [
-        (each.name, infer_unit(each.name), _format_number(each.default), str(LIMIT_RANGES.get(each.name, POSITIVE_RANGE)), docs[each.name])
+        (
+            each.name,
+            infer_unit(each.name),
+            _format_number(each.default),
+            str(LIMIT_RANGES.get(each.name, POSITIVE_RANGE)),
+            docs[each.name],
+        )
         for each in dataclasses.fields(owner)
         if type(each.default) is int
-    ]  # fmt: skip
+    ]
 
 
 def infer_unit(name: str) -> str:
