@@ -1,8 +1,8 @@
-"""The console: a web page for people, at `/ui/` of every node. It uses the HTTP API like any other caller.
+"""The web console, served at `/ui/` on every node as an ordinary client of the HTTP API.
 
-Rule: these files are the same for every caller, so they need no credential. The page runs no other script, calls no other address,
-and cannot be framed. `static/` has the page as it is written, without a build step; begin with `main.js`. `preact.mjs` is a library
-of 13 KB under the MIT licence. It changes only those parts of the page that differ, so that the focus and typed text stay.
+The files contain no cluster data and need no credential. The page runs only its own scripts, calls only its own node
+and cannot be framed. `static/` holds the sources, with no build step; start at `main.js`. The vendored `preact.mjs` (13
+KB, MIT licence) updates only the changed parts of the page, which preserves focus and typed text.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ MEDIA: Final = {
     "mjs": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-"""By the end of a file's name; a file that ends otherwise is not served."""
+"""Content type by file extension; files with other extensions are not served."""
 
 ICON: Final = "icon.svg"
-"""The page loads it from other nodes, to see which of them answers when its own does not."""
+"""The image that the console loads from other nodes to test whether they are reachable."""
 
 POLICY: Final = "; ".join(
     (
@@ -44,20 +44,22 @@ POLICY: Final = "; ".join(
         "trusted-types 'none'",
     )
 )
-"""The browser refuses to make markup or a script of text, even if the page had a mistake."""
+"""The Content-Security-Policy that blocks script and markup injection even if the console has a bug."""
 
 _HEADERS: Final = {
     "X-Frame-Options": "DENY",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
-    "Cache-Control": "no-cache",  # kept, and asked about each time: a new version shows itself at once
+    "Cache-Control": "no-cache",  # always revalidate, so that an upgrade shows immediately
     "Vary": "Accept-Encoding",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class File:
+    """A console file held in memory with its gzipped form, content type and ETag."""
+
     body: bytes
     packed: bytes
     media: str
@@ -65,7 +67,10 @@ class File:
 
 
 class ConsoleFiles:
-    """The files by name, read once: some 100 KB. `nodes` gives the URLs of the nodes of the cluster."""
+    """HTTP handlers that serve the web console's static files from memory.
+
+    `nodes` returns the URLs of the cluster's nodes, from which the page may load images.
+    """
 
     def __init__(self, nodes: Callable[[], Iterable[str]]) -> None:
         self._nodes = nodes
@@ -76,6 +81,7 @@ class ConsoleFiles:
         }
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes of the web console."""
         return [
             web.get("/", _to_the_page),
             web.get("/ui", _to_the_page),
@@ -84,6 +90,7 @@ class ConsoleFiles:
         ]
 
     async def serve(self, request: web.Request) -> web.Response:
+        """Serve a static file with security headers, ETag validation and optional gzip encoding."""
         name = request.match_info.get("file", FIRST)
         file = self._files.get(name)
         if file is None:
@@ -104,7 +111,7 @@ class ConsoleFiles:
 
 
 async def _to_the_page(request: web.Request) -> web.Response:
-    """From the bare address of a node. Relative, because a proxy may serve the node below a path."""
+    """Redirect to the console with a relative URL, because a proxy may serve the node under a path prefix."""
     return web.Response(status=307, headers={"Location": "ui/", "Cache-Control": "no-store"})
 
 

@@ -1,9 +1,8 @@
-"""The HTTP API, version 1 (`openapi.yaml` beside this file is the contract).
+"""Version 1 of the coordinator's HTTP API, as specified by `openapi.yaml`.
 
-What comes in and what goes out is defined in `holdfast.protocol`. `refusals` turns its problems into HTTP responses. The
-handlers are by noun (`sessions`, `locks`, `history`, `events`, `cluster`), and `calls` is what they share; `streams` and
-`watchers` are what an answer without an end needs. `rates` bounds how often one asks, `metrics` is what is counted, `app` the
-application and its socket. Nothing here knows Raft: a node is a `NodePort`.
+`server` accepts connections, `auth` checks credentials and rights, `routes` holds the request handlers, and `stream`
+serves the WebSocket protocol. Request and response types are in `holdfast.protocol`. The package reaches the node only
+through `NodePort` and has no dependency on Raft.
 """
 
 from holdfast_coordinator.http.server.app import (

@@ -1,9 +1,9 @@
-"""The audit log: one line for each call that changes the cluster or another client's lock, whatever its outcome.
+"""The audit log: one line for each request that changes the cluster or another client's lock.
 
-Rule: the line has the identity (as the cluster knows it, not as the caller says), the call, the reason and the operator that the
-caller gives, and the outcome. It has no key, which may be personal data. The tokens lead to it, in the history that every node
-has, where the same identity is the operator. A call that is refused for its rights is logged too. `callers.guard` writes the line
-for each call that `rights.CALLS` marks as audited, so that no handler can forget it; handlers add details.
+A line has the authenticated identity, the route, the stated operator and reason, and the outcome, including denials.
+Lock keys are omitted because they may be personal data; the logged tokens lead to them in the lock history. The
+authentication middleware writes the line for every route marked as audited, so a handler cannot forget to; handlers
+only add fields.
 """
 
 from __future__ import annotations
@@ -27,8 +27,11 @@ _log = structlog.get_logger("holdfast.audit")
 
 @contextlib.contextmanager
 def audited(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
-    """The block may put more members of the line into what it is given. The line is written when the block ends: `done`, the code
-    of a problem, or `unknown_outcome` when nobody heard how it ended."""
+    """Write an audit log line when the block exits, including any fields added to the yielded dict.
+
+    The logged outcome is `done`, the code of a raised `Problem`, or `unknown_outcome` after any other exception or a
+    cancellation.
+    """
     told: dict[str, Any] = {}
     outcome = wire.Code.UNKNOWN_OUTCOME.value
     try:
@@ -43,12 +46,17 @@ def audited(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
 
 
 def operator_of(identity: Identity, said: str) -> str:
-    """What stands in the history as the operator: the identity first, which nobody can write for another (it holds no colon).
-    Raises `Problem` (400) if both together are too long."""
+    """Prefix a client-supplied operator name with the authenticated identity, for the lock history.
+
+    Identity names contain no colon, so the prefix cannot be forged.
+
+    Raises:
+        Problem: The combined name is too long (400).
+    """
     if identity.name is None or said == identity.name:
         return said
     operator = f"{identity.name}: {said}"
     if len(operator.encode()) > wire.OPERATOR_BYTES_MAX:
-        detail = f"is longer than {wire.OPERATOR_BYTES_MAX} bytes together with the name of your identity"
+        detail = f"is longer than {wire.OPERATOR_BYTES_MAX} bytes including your identity's name; shorten it"
         raise bad_request("operator", detail)
     return operator

@@ -1,8 +1,7 @@
-"""Authentication: from the credentials of a request to an identity.
+"""Authentication of HTTP requests by bearer token or client certificate.
 
-Rule: a credential is checked and then dropped. It is neither stored nor logged, and a refusal says nothing about it. If a request
-has a bearer token, only the token decides, whatever its certificate says; a wrong one is refused. Web pages of other sites are
-refused, whoever uses the browser.
+Credentials are never stored, logged or described in errors. A bearer token takes precedence: an invalid token is
+rejected even if the certificate is valid. Cross-origin browser requests are always rejected.
 """
 
 from __future__ import annotations
@@ -30,17 +29,17 @@ _SCHEME: Final = "bearer "
 
 
 def identity_of(request: web.Request) -> Identity:
-    """Whose request this is. Every handler of a call that asks for an identity may ask."""
+    """Return the authenticated identity that made the request."""
     return request[IDENTITY]
 
 
 def audit_of(request: web.Request) -> dict[str, Any]:
-    """More members for the line of the log that this call will be. Of a call that is audited."""
+    """Return the mutable fields of an audited request's audit log line."""
     return request[AUDIT]
 
 
 def call_of(request: web.Request) -> str | None:
-    """The name of the call in `rights.CALLS`; None: there is no such path, or not with this method."""
+    """Return the request's route as "METHOD /path", or None if no route matched."""
     resource = request.match_info.route.resource
     if resource is None:
         return None
@@ -49,7 +48,7 @@ def call_of(request: web.Request) -> str | None:
 
 
 def guard(access: Access | None) -> Middleware:
-    """The middleware before every handler: it says who calls, and refuses who may not. Raises `Problem`."""
+    """Create the middleware that authenticates, authorizes and audits each request."""
 
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -70,7 +69,11 @@ def guard(access: Access | None) -> Middleware:
 
 
 def identify(access: Access, request: web.Request, call: str) -> Identity:
-    """Raises `Problem` (401). A call that is open to everybody is made by nobody in particular."""
+    """Return the identity behind a request's credentials, or the anonymous identity for a public route.
+
+    Raises:
+        Problem: The credentials are missing or unknown (401).
+    """
     need = CALLS.get(call)
     if need is not None and need.scope is Scope.NOBODY:
         return EVERYBODY
@@ -88,7 +91,7 @@ def identify(access: Access, request: web.Request, call: str) -> Identity:
 def find(
     access: Access, authorization: list[str], certificate: Mapping[str, Any] | None
 ) -> Identity | None:
-    """By the values of `Authorization`, or by the names in a certificate that TLS has verified."""
+    """Look up the identity for an Authorization header or a verified client certificate, or return None."""
     if authorization:
         value = authorization[0]
         if len(authorization) > 1 or value[: len(_SCHEME)].lower() != _SCHEME:
@@ -106,17 +109,21 @@ def find(
 
 
 def refuse_other_sites(headers: Mapping[str, str]) -> None:
-    """A browser says where a page comes from that makes it send a request. Time 0: an operator's browser, on the machine of a
-    node or with a certificate, opens a page of another site. Time 1: the page posts a force-release. It cannot read the answer;
-    the lock is gone all the same. Pages of this very node may call. Raises `Problem` (403)."""
+    """Reject a browser request from another origin with status 403, to prevent cross-site request forgery.
+
+    Time 0: an operator's browser, on a node's machine or with a client certificate, opens another site. Time 1: that
+    site posts a force-release. The site cannot read the response, but the lock would be gone.
+    """
     origin = headers.get(hdrs.ORIGIN)
     if origin is not None and origin.partition("://")[2] != headers.get(hdrs.HOST):
         raise forbidden()
 
 
 def unauthenticated() -> Problem:
-    """Always the same words, whatever was shown."""
-    detail = "show a known credential: Authorization: Bearer ..., or a client certificate"
+    """Build the 401 error, whose fixed text reveals nothing about the credential."""
+    detail = (
+        "missing or unknown credential; send Authorization: Bearer <token> or a client certificate"
+    )
     return Problem(
         Code.UNAUTHENTICATED, detail, headers={"WWW-Authenticate": 'Bearer realm="holdfast"'}
     )

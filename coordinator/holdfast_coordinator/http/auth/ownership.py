@@ -1,14 +1,12 @@
-"""Sessions belong to the identity that opened them, and the lock table need not know identities.
+"""Scoping of session ids to the identity that opened the session.
 
-    session id of the caller --(the name of its identity)--> session id in the lock table
+The lock table has no notion of identities. Its session id is a hash of the identity's name and the client's session id,
+so another identity that presents the same id addresses a different, nonexistent session. Every node computes the same
+hash, so forwarding, retries and failover need no replicated state. The credential is not hashed, so rotating it keeps
+the sessions.
 
-Rule: the id in the lock table is a hash of both. If another identity uses the same id, it gets another session, one that does not
-exist, on every node and after any failover, and learns nothing. A request that is forwarded to the leader, or repeated at another
-node, has the id of the lock table. Every node computes the same one from the name alone, and nothing is replicated. The hash uses
-the name and not the credential, so a new credential keeps the sessions.
-
-Without `access` both ids are the same. So when a cluster begins to require identities, it does not know the older sessions, which
-end with their leases. Responses and problems contain the session id of the caller.
+Without `access` in the configuration both ids are equal. Enabling access control therefore orphans existing sessions
+until their leases expire. Responses always contain the client's id.
 """
 
 from __future__ import annotations
@@ -52,10 +50,10 @@ O = TypeVar("O", bound="Operation")  # noqa: E741 - an operation
 
 
 def session_in_table(identity: Identity, session: str) -> str:
-    """The id under which the lock table knows the caller's `session`: 43 characters."""
+    """Derive the lock table's session id by hashing the identity's name with the client's session id."""
     if identity.name is None:
         return session
-    # No name of an identity holds a NUL, so no two pairs are written alike.
+    # Identity names contain no NUL, so the concatenation is unambiguous.
     digest = hashlib.blake2b(
         f"{identity.name}\0{session}".encode(), digest_size=32, person=_PERSON
     ).digest()
@@ -63,7 +61,7 @@ def session_in_table(identity: Identity, session: str) -> str:
 
 
 def owned(identity: Identity, operation: O) -> O:
-    """The operation as the lock table has to see it."""
+    """Return the operation with the client's session id replaced by the identity-scoped id."""
     if identity.name is None or not isinstance(operation, _OF_A_SESSION):
         return operation
     session = session_in_table(identity, operation.session)
@@ -71,7 +69,7 @@ def owned(identity: Identity, operation: O) -> O:
 
 
 def shown(identity: Identity, operation: Operation, outcome: Outcome) -> Outcome:
-    """The outcome as the caller has to see it. `operation`: as it came from the caller."""
+    """Return the outcome with the session id that the client sent in `operation`, hiding the internal id."""
     if (
         identity.name is None
         or not isinstance(outcome, Granted | SessionOpened)

@@ -1,11 +1,11 @@
-"""Which right each call needs, and whether an identity has it.
+"""Authorization: the access rule of each route, and checks of identities against those rules.
 
-Rule: only `CALLS` defines this. A call that is missing there is refused to everybody, and an application with such a route is not
-created. A refusal depends on the rules and on what the caller itself sent, never on the content of the lock table. Pure. A call
-is a name (`POST /v1/locks/acquire`) and not a request, so that the router can ask for a request, and a stream for each message.
+`ROUTE_ACCESS_RULES` is the only definition. A route without a rule is denied, and prevents the application from
+starting. Decisions depend only on the rules and the request, never on the lock table's content. Routes are names such
+as `POST /v1/locks/acquire`, so that HTTP requests and stream entries share the checks.
 
-The order for one call: `authorize(identity, call)` before its body is read, then `authorize(identity, call, keys)` with the keys
-that it names, before anything else is done. Lists and streams are reduced to `readable(identity, prefix)`.
+Call `authorize` once before reading the body, and again with the requested keys before acting. Restrict listings and
+event streams to `get_readable_prefixes`.
 """
 
 from __future__ import annotations
@@ -22,29 +22,31 @@ if TYPE_CHECKING:
 
 
 class Scope(Enum):
-    """For what the right is needed."""
+    """The set of lock keys on which a route requires a right."""
 
     NOBODY = "nobody"
-    """It is open: no identity is asked for."""
+    """A public route that needs no authentication."""
     KNOWN = "known"
-    """Any identity, whatever it may do."""
+    """A route open to any authenticated identity, regardless of its rights."""
     SOME = "some"
-    """The right for some key. The call names no key, but a session, which answers to its own identity alone (`ownership`)."""
+    """A route that needs the right on at least one key, because it names only the client's own session."""
     KEYS = "keys"
-    """The right for each key that the call names."""
+    """A route that needs the right on every key named in the request."""
     WITHIN = "within"
-    """The right for some key under the prefix that is asked for; what is outside is not shown."""
+    """A route that needs the right on some key under the requested prefix; other keys are filtered out."""
     ALL = "all"
-    """The right for every key."""
+    """A route that needs the right on all keys."""
 
 
 class Need(NamedTuple):
+    """The rights that a route requires, and whether its requests are audited."""
+
     scope: Scope
     right: Right | None = None
     audited: bool = False
-    """It changes what others have, or the cluster: the log says who did it."""
+    """Whether requests are written to the audit log, because they affect other clients or the cluster."""
     also: Right | None = None
-    """A second right that is needed in the same scope."""
+    """A second right that the route requires on the same keys."""
 
 
 _OPEN: Final = Need(Scope.NOBODY)
@@ -79,13 +81,13 @@ CALLS: Final[dict[str, Need]] = {
     "POST /v1/closed/read": _LIST,
     "GET /v1/history": _READ,
     "POST /v1/history/read": _READ,
-    # The hashes of an export cover every record: nothing can be left out of it.
+    # An export's hash chain covers every record, so it cannot be filtered by key.
     "GET /v1/history/export": Need(Scope.ALL, Right.READ),
     "GET /v1/events": _LIST,
     "GET /v1/cluster": _KNOWN,
     "GET /v1/cluster/node": _KNOWN,
     "GET /v1/cluster/findings": _KNOWN,
-    # It holds every key, owner and result, and the whole history: `admin` is not trusted with those.
+    # A backup contains every key, owner and result and the history, so `admin` alone is not enough.
     "POST /v1/cluster/backup": Need(Scope.ALL, Right.ADMIN, audited=True, also=Right.READ),
     "POST /v1/cluster/reload": _ADMIN,
     "POST /v1/cluster/step-down": _ADMIN,
@@ -93,23 +95,29 @@ CALLS: Final[dict[str, Need]] = {
     "POST /v1/cluster/members/add": _ADMIN,
     "POST /v1/cluster/members/remove": _ADMIN,
     "GET /v1/openapi.yaml": _KNOWN,
-    # Of no use to a stranger, and their callers (a supervisor, a load balancer) often have no credential.
+    # Probes reveal nothing sensitive, and supervisors and load balancers often have no credential.
     "GET /healthz": _OPEN,
     "GET /readyz": _OPEN,
-    # The load of a cluster is not public. `access.metrics_open` makes it so.
+    # Metrics are public only with `access.metrics_open`.
     "GET /metrics": _KNOWN,
-    # The console's files, which tell nothing of this cluster. What its page asks for, it asks for as everybody.
+    # The console's static files contain no cluster data. Its API requests are authorized as usual.
     "GET /": _OPEN,
     "GET /ui": _OPEN,
     "GET /ui/": _OPEN,
     "GET /ui/{file}": _OPEN,
-    "GET /v1/stream": _KNOWN,  # each call in it is authorized by itself
+    "GET /v1/stream": _KNOWN,  # each entry is authorized separately
 }
 
 
 def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) -> None:
-    """Raises `Problem` (403) unless `identity` may make this call, for each of `keys`; None: for some key, which is what can be
-    said before the keys are known. (`Scope.WITHIN`: keys that are named are looked at alone; for a prefix see `readable`.)"""
+    """Check that `identity` may use a route on all of `keys`.
+
+    With `keys` None, as before the body is read, the right on any key suffices. For a prefix, use
+    `get_readable_prefixes`.
+
+    Raises:
+        Problem: The identity lacks a required right (403).
+    """
     need = CALLS.get(call)
     if need is None:
         raise forbidden()
@@ -126,15 +134,18 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
 
 
 def may_always(identity: Identity, call: str) -> bool:
-    """Whether `authorize` lets `identity` make this call whatever the keys are."""
+    """Return whether `identity` may use a route on every possible key."""
     need = CALLS[call]
     rights = (right for right in (need.right, need.also) if right is not None)
     return all(identity.may_all(right) for right in rights)
 
 
 def readable(identity: Identity, prefix: str) -> tuple[str, ...]:
-    """The prefixes under which `identity` may read, of those keys that begin with `prefix`: at least one, sorted. Raises `Problem`
-    (403) if it may read nothing there, whether there is something or not."""
+    """Return the sorted key prefixes within `prefix` that `identity` may read.
+
+    Raises:
+        Problem: The identity may read nothing under `prefix`, whether or not such keys exist (403).
+    """
     within = identity.within(Right.READ, prefix)
     if not within:
         raise forbidden()
@@ -142,5 +153,8 @@ def readable(identity: Identity, prefix: str) -> tuple[str, ...]:
 
 
 def forbidden() -> Problem:
-    """Always the same words."""
-    return Problem(Code.FORBIDDEN, "this identity may not do that; its rights are in cluster.yml")
+    """Build the 403 error, whose fixed text reveals nothing about keys or rights."""
+    return Problem(
+        Code.FORBIDDEN,
+        "permission denied; check this identity's rights under access in cluster.yml",
+    )

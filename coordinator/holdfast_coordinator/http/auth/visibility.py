@@ -1,7 +1,7 @@
-"""Which keys an identity may see in a response.
+"""Redaction of responses: removes the lock keys that an identity may not read.
 
-Rule: a key that an identity may not read is removed from everything that it gets: among the keys of a waiter or a record, as the
-key of another hold, in a listing. Pure. `rights` has checked before whether it may read the key that it asks about.
+`rights` authorizes the requested key. These functions filter the other keys that appear in waiters, records and
+deadlock cycles.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ Queued = TypeVar("Queued", bound="QueuedView")
 
 
 def keys_shown(identity: Identity, keys: Iterable[str]) -> list[str]:
+    """Return the lock keys that `identity` may read."""
     return [key for key in keys if identity.may(Right.READ, key)]
 
 
 def lock_shown(identity: Identity, lock: LockState) -> LockState:
+    """Return a lock's state without the waiters' keys that `identity` may not read."""
     if identity.may_all(Right.READ):
         return lock
     waiters = [_queued(identity, waiter) for waiter in lock.waiters]
@@ -34,6 +36,7 @@ def lock_shown(identity: Identity, lock: LockState) -> LockState:
 
 
 def explanation_shown(identity: Identity, explanation: ExplanationView) -> ExplanationView:
+    """Return a lock's explanation without the keys and blockers that `identity` may not read."""
     if identity.may_all(Right.READ):
         return explanation
     waiters = []
@@ -44,7 +47,7 @@ def explanation_shown(identity: Identity, explanation: ExplanationView) -> Expla
 
 
 def cycle_shown(identity: Identity, cycle: Sequence[BlockedView]) -> list[BlockedView]:
-    """Of a circle, the steps at keys that the caller may lock or read; its own step is among them."""
+    """Return the steps of a deadlock cycle whose keys `identity` may acquire or read."""
     return [
         step
         for step in cycle

@@ -1,7 +1,7 @@
-"""The call for a backup: the whole state after one log entry, as a file that can be verified.
+"""The backup endpoint, which streams the whole state at one log index as a verifiable file.
 
-Rule: it contains everything that was acknowledged before the call. A process of its own writes the file, so the node serves
-meanwhile; a node sends one backup at a time. This module does not know what is in the file.
+A backup includes everything acknowledged before the request. A separate process writes the file, so the node keeps
+serving.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import PayloadReader
 
 PIECE_BYTES: Final = 256 * 1024
-"""Read from the disk in one step of the loop: a fraction of a millisecond, for it was written a moment ago."""
+"""Bytes of the backup file read per event loop iteration: under 1 ms, since the file is still cached."""
 
 _HEADERS: Final = {
     "Content-Type": "application/octet-stream",
@@ -32,18 +32,24 @@ _HEADERS: Final = {
 
 
 class BackupCalls:
+    """The HTTP handler for downloading a backup."""
+
     def __init__(self, calls: Calls, slow_reader_seconds: float) -> None:
         self._calls = calls
         self._slow_reader_seconds = slow_reader_seconds
         self._is_sending = False
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP route for backups."""
         return [post("/v1/cluster/backup", self.backup)]
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
+        """Create a backup and stream it to the client, allowing one download at a time."""
         query(request, queries.NONE)
         if self._is_sending:
-            raise Problem(Code.OVERLOADED, "this node is sending a backup to another caller")
+            raise Problem(
+                Code.OVERLOADED, "this node is sending a backup to another client; retry later"
+            )
         self._is_sending = True
         try:
             await self._calls.barrier()

@@ -1,10 +1,8 @@
-"""What all calls have in common: read a body, ask the node, respond.
+"""Shared support for HTTP handlers: reading requests, accessing the node and building responses.
 
-Rule: a handler has four steps: decode (`holdfast.protocol`), authorize (`rights.authorize` with the keys), ask (`Calls.submit` or
-`Calls.barrier`), and build the response (`views`, with only the keys that are `visible`). Everything that is not a success is
-raised as a `Problem`. If the caller disconnects, the handler is cancelled where it awaits the node, and so the node learns of it.
-Nothing here may catch that, or shield from it. This module knows no Raft, and stores nothing between
-requests but the reports of `late_writes`.
+A handler decodes the request, authorizes its keys, submits an operation or reads the lock table, and builds a redacted
+response. Failures are raised as `Problem`. When a client disconnects, the handler is cancelled while awaiting the node,
+which is how the node notices. Handlers must never catch or shield that cancellation.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ if TYPE_CHECKING:
     Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 BODY_READ_SECONDS_MAX: Final = 10.0
-"""A body of 64 KiB that takes longer is a caller that is stuck, or that means to occupy us."""
+"""Timeout for receiving a request body; a client that needs longer for 64 KiB is stuck or malicious."""
 
 _JSON_HEADERS: Final = {"Content-Type": wire.MEDIA_JSON, "Cache-Control": "no-store"}
 _MSGPACK_HEADERS: Final = {"Content-Type": wire.MEDIA_MSGPACK, "Cache-Control": "no-store"}
@@ -58,14 +56,15 @@ P = TypeVar("P", bound="Stepwise")
 
 
 class Stepwise(Protocol):
-    """A search in the state that takes several steps of some milliseconds: `step` until it says that it is over."""
+    """A search of the lock table that runs in steps of a few milliseconds."""
 
-    def step(self, state: State) -> bool: ...
+    def step(self, state: State) -> bool:
+        """Advance the search by one step and return whether it is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Calls:
-    """What the handlers of one node share. `new_session` makes an unguessable id of 128 random bits."""
+    """The node, metrics and limits shared by all HTTP handlers, with helpers to read and change the lock table."""
 
     node: NodePort
     metrics: Metrics
@@ -76,8 +75,11 @@ class Calls:
     late_writes: LateWrites = field(default_factory=LateWrites)
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
-        """The outcome of `operation`, which `identity` asks for, if it is the success that the call promises. Raises `Problem` for
-        every other."""
+        """Submit an operation on behalf of `identity` and return its successful outcome.
+
+        Raises:
+            Problem: The outcome is not of the `expected` type.
+        """
         outcome = await self.node.submit(ownership.owned(identity, operation), identity.name or "")
         if not isinstance(outcome, Unknown):
             outcome = ownership.shown(identity, operation, outcome)
@@ -86,7 +88,7 @@ class Calls:
         raise self.problem_of(identity, outcome)
 
     def problem_of(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
-        """The problem that `identity` gets for an outcome that is not a success."""
+        """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
         if isinstance(outcome, Refused) and outcome.code == Code.FORBIDDEN:
@@ -97,19 +99,23 @@ class Calls:
         return problem
 
     async def barrier(self) -> Machine:
-        """The machine, which may be read linearizably before the next `await`. A read that cannot be made took no effect: that is
-        never unknown."""
+        """Wait until this node has caught up with the leader, and return the lock table for a linearizable read.
+
+        The table must be read before the next `await`. A failed read has no effect, so the `Problem` is never
+        `unknown_outcome`.
+        """
         refusal = await self.node.barrier()
         if refusal is None:
             return await self.node.whole()
         if isinstance(refusal, Unknown):
             raise Problem(
-                Code.NO_LEADER, f"{refusal.detail}; ?consistency=local asks this node alone"
+                Code.NO_LEADER,
+                f"{refusal.detail}; use ?consistency=local for a possibly stale read from this node",
             )
         raise of_refusal(refusal, self.node.session_ref)
 
     async def look(self, look: Callable[[Machine], T]) -> T:
-        """What `look` finds in the machine, where that takes milliseconds: see `turns`."""
+        """Run a slow function on the lock table in its own time slice, and return the result."""
         await self.turns.next()
         machine = await self.node.whole()
         began = self.metrics.now()
@@ -121,7 +127,7 @@ class Calls:
     async def scan(
         self, scan: P, consistency: queries.Consistency, show: Callable[[Machine, P], S]
     ) -> S:
-        """A page of a listing, as `show` makes it of what the scan has found, in the same moment."""
+        """Run a lock table scan in time slices, and build the result page in the same slice as the last step."""
         if consistency == "linearizable":
             await self.barrier()
 
@@ -135,43 +141,46 @@ class Calls:
     async def read(
         self, request: web.Request, consistency: queries.Consistency, look: Callable[[Machine], S]
     ) -> web.Response:
-        """What `look` sees in the machine, in one step: linearizably, or as this node's own view that says how old it is."""
+        """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
         if consistency == "local":
             return answer(request, views.aged(look(await self.node.whole()), self.node.lag_ms))
         return answer(request, look(await self.barrier()))
 
 
 def post(path: str, handler: Handler) -> web.RouteDef:
+    """Define a POST route that supports `Expect: 100-continue`."""
     return web.post(path, handler, expect_handler=_expect)
 
 
 def query(request: web.Request, allowed: frozenset[str]) -> dict[str, str]:
+    """Parse the request's query string, rejecting parameters that are not in `allowed`."""
     return queries.parse(request.rel_url.raw_query_string, allowed)
 
 
 def answer(request: web.BaseRequest, body: Any, status: int = 200) -> web.Response:
-    """`body` in the media type that the caller asked for."""
+    """Build an HTTP response in JSON or msgpack, according to the request's Accept header."""
     if media.wants_msgpack(request.headers.get(hdrs.ACCEPT)):
         return web.Response(body=_encode_msgpack(body), status=status, headers=_MSGPACK_HEADERS)
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
 async def body_of(request: web.Request, decode: Callable[..., B]) -> B:
-    """The body of a call that takes no query."""
+    """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
         query(request, queries.NONE)
     return await decoded(request, decode)
 
 
 async def decoded(request: web.Request, decode: Callable[..., B]) -> B:
+    """Read and decode a JSON or msgpack request body, enforcing the size and time limits."""
     headers = request.headers
     msgpack = media.body_is_msgpack(headers.get(hdrs.CONTENT_TYPE))
     if headers.get(hdrs.CONTENT_ENCODING, "identity").lower() != "identity":
-        # A small body that unpacks into a large one is an old trick, and a lock request needs no packing.
-        detail = "send the body as it is, without Content-Encoding"
+        # Refusing compression rules out decompression bombs; lock requests are small anyway.
+        detail = "compressed requests are not supported; send the body without Content-Encoding"
         raise Problem(Code.UNSUPPORTED_MEDIA_TYPE, detail, headers={"Accept-Encoding": "identity"})
     if request.content.is_eof():
-        # The usual case: all of it came with the head, and taking it at once is cheaper than `read`.
+        # The body usually arrives with the headers, and `read_nowait` is cheaper than `read`.
         data = request.content.read_nowait()
         if len(data) > request.client_max_size:
             raise web.HTTPRequestEntityTooLarge(request.client_max_size)
@@ -185,16 +194,16 @@ async def decoded(request: web.Request, decode: Callable[..., B]) -> B:
 
 
 def _slow_body() -> Problem:
-    detail = f"the body did not arrive within {BODY_READ_SECONDS_MAX:g} s"
+    detail = f"the request body did not arrive within {BODY_READ_SECONDS_MAX:g} s; retry"
     return Problem(Code.BAD_REQUEST, detail, field=bodies.BODY, headers={"Connection": "close"})
 
 
 async def _expect(request: web.Request) -> web.StreamResponse | None:
-    """Answer a caller that asks before it sends its body (100 Continue); a problem for any other expectation."""
+    """Send `100 Continue` if the Expect header requests it, and reject any other expectation."""
     if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        # What a 100 takes is no part of the answer, by whose size the server knows whether it has begun.
+        # A nonzero output size would signal that the final response has started.
         request.writer.output_size = 0
         return None
-    # This runs outside the application's middleware, so it is not raised but returned.
-    return problem_responses.response(bad_request("Expect", "is not 100-continue"))
+    # Expect handlers run outside the middleware, so return the error instead of raising.
+    return problem_responses.response(bad_request("Expect", "must be 100-continue or omitted"))

@@ -1,4 +1,4 @@
-"""The calls about the node and its cluster, and four that do not concern locks: the OpenAPI document, the probes, the metrics."""
+"""Endpoints for cluster status and administration, health probes, metrics and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -24,16 +24,21 @@ if TYPE_CHECKING:
     from holdfast.table import Machine
 
 STATE_HASH_ITEMS_MAX: Final = 20_000
-"""Sessions, holds, waiters and what is remembered of ended ones. Hashing takes about 5 microseconds for each, in
-which the node does nothing else: 0.1 s, as long as a heartbeat."""
+"""Maximum number of lock table records for which a state hash is computed.
+
+Hashing blocks the node for about 5 microseconds per record: 0.1 s at this limit, or one heartbeat interval.
+"""
 
 
 class ClusterCalls:
+    """HTTP handlers for cluster status, administration and monitoring."""
+
     def __init__(self, calls: Calls, openapi: bytes) -> None:
         self._calls = calls
         self._openapi = openapi
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes for cluster status, administration and monitoring."""
         return [
             web.get("/v1/cluster", self.cluster),
             web.get("/v1/cluster/node", self.node_report),
@@ -47,20 +52,23 @@ class ClusterCalls:
         ]
 
     async def cluster(self, request: web.Request) -> web.Response:
+        """Respond with the cluster's status and, if an administrator requests it, a hash of the lock table."""
         values = query(request, queries.CLUSTER)
         wants_hash = queries.wants_state_hash(values)
         if wants_hash and not identity_of(request).may_all(Right.ADMIN):
-            raise forbidden()  # it holds up the node
+            raise forbidden()  # hashing blocks the node
         machine = await self._calls.node.whole()
         state_hash = _state_hash(machine) if wants_hash else None
-        # No await between the two: the hash belongs to the applied index beside it.
+        # Do not await here: the hash must match the reported applied index.
         return answer(request, cluster_view(self._calls.node.status(), state_hash))
 
     async def node_report(self, request: web.Request) -> web.Response:
+        """Respond with this node's diagnostic report."""
         query(request, queries.NONE)
         return answer(request, await read_node_report(self._calls))
 
     async def step_down(self, request: web.Request) -> web.Response:
+        """Transfer leadership to another node and respond with the new leader's name."""
         query(request, queries.NONE)
         if request.body_exists:
             body = await decoded(request, bodies.decode_step_down)
@@ -71,6 +79,7 @@ class ClusterCalls:
         return answer(request, views.SteppedDown(leader))
 
     async def replace_node(self, request: web.Request) -> web.Response:
+        """Allow a cluster member to rejoin with a new data directory."""
         body = await body_of(request, bodies.decode_replace)
         names = [member.name for member in self._calls.node.status().nodes]
         if body.node not in names:
@@ -83,33 +92,41 @@ class ClusterCalls:
         return answer(request, views.NodeReplaced(body.node))
 
     async def reload(self, request: web.Request) -> web.Response:
+        """Reload the other nodes' addresses from the configuration and respond with their epoch."""
         query(request, queries.NONE)
         with translate_admin_refusal():
             epoch = await self._calls.node.reload()
         return answer(request, views.Reloaded(epoch))
 
     async def openapi(self, request: web.Request) -> web.Response:
+        """Respond with the OpenAPI specification."""
         return web.Response(body=self._openapi, content_type="application/yaml")
 
     async def healthz(self, request: web.Request) -> web.Response:
+        """Respond to the liveness probe, which succeeds whenever the process is serving."""
         return answer(request, views.Alive(alive=True))
 
     async def readyz(self, request: web.Request) -> web.Response:
+        """Respond to the readiness probe, which fails if the node has no leader or lags behind the log."""
         if self._calls.node.is_ready:
             return answer(request, views.Ready(ready=True))
         if self._calls.node.status().leader is None:
-            raise Problem(Code.NO_LEADER, "this node knows no leader")
-        raise Problem(Code.OVERLOADED, "this node is behind with applying what is committed")
+            raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
+        raise Problem(
+            Code.OVERLOADED,
+            "not ready: this node is still applying committed log entries; retry later",
+        )
 
     async def metrics(self, request: web.Request) -> web.Response:
-        await self._calls.node.whole()  # what is scraped looks at it
+        """Respond with the node's Prometheus metrics."""
+        await self._calls.node.whole()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._calls.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
 
 async def read_node_report(calls: Calls) -> NodeReportView:
-    """Return this node's report, read between two log entries."""
+    """Return this node's diagnostic report, read while no log entry is partly applied."""
     node = calls.node
     machine = await node.whole()
     return node_report_view(
@@ -121,6 +138,6 @@ def _state_hash(machine: Machine) -> bytes:
     counts = machine.counts()
     remembered = counts.sessions + counts.holds + counts.waiters
     if remembered + counts.previous + counts.ended_sessions > STATE_HASH_ITEMS_MAX:
-        detail = f"the hash of more than {STATE_HASH_ITEMS_MAX} things would hold up the node; compare snapshots instead"
+        detail = f"hashing more than {STATE_HASH_ITEMS_MAX} lock table records would block the node; compare snapshots instead"
         raise Problem(Code.LIMIT_REACHED, detail)
     return machine.state_hash()

@@ -1,11 +1,12 @@
-"""The stream of events: `GET /v1/events`, as server-sent events (WHATWG HTML, section 9.2).
+"""The `GET /v1/events` endpoint, which streams lock events as server-sent events (WHATWG HTML, section 9.2).
 
-    id: 1041                                     the revision: what `Last-Event-ID` resumes after
-    event: granted                               the kind
+    id: 1041
+    event: granted
     data: {"revision":1041,"kind":"granted",...}
 
-Rule: in the order of the log, without gaps. If a gap cannot be avoided, the stream sends `gone` and ends. For each client only a
-revision is stored, and the connection's buffer limits what is under way. A client that does not read is disconnected.
+The id is the revision after which `Last-Event-ID` resumes. Events arrive in log order without gaps; if a gap is
+unavoidable, the stream sends `gone` and ends. The node stores only a revision per client, and disconnects clients that
+stop reading.
 """
 
 from __future__ import annotations
@@ -42,12 +43,14 @@ MEDIA_EVENTS: Final = "text/event-stream"
 _HEADERS: Final = {
     "Content-Type": MEDIA_EVENTS,
     "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",  # proxies of that kind would hold back events otherwise
+    "X-Accel-Buffering": "no",  # stops nginx from buffering events
 }
 _encode = msgspec.json.Encoder().encode
 
 
 class EventCalls:
+    """The HTTP handler that streams lock events as server-sent events."""
+
     def __init__(self, calls: Calls, watchers: Watchers, patience: Patience) -> None:
         self._calls = calls
         self._node = calls.node
@@ -55,14 +58,16 @@ class EventCalls:
         self._patience = patience
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP route for server-sent events."""
         return [web.get("/v1/events", self.events, allow_head=False)]
 
     async def events(self, request: web.Request) -> web.StreamResponse:
+        """Stream the lock events under a key prefix, resuming after `Last-Event-ID` if present."""
         values = query(request, queries.EVENTS)
         prefixes = readable(identity_of(request), fields.prefix(values.get("prefix")))
         after = queries.revision(values)
         resumed = queries.last_event_id(request.headers.get(queries.LAST_EVENT_ID))
-        # A reader that comes back sends both: the URL that it began with, and what it has seen since.
+        # A reconnecting client repeats its original URL, so Last-Event-ID takes precedence.
         after = await start_after(self._calls, after if resumed is None else resumed)
         watchers = self._watchers
         watchers.enter(self._calls.limits.watchers_max)
@@ -82,14 +87,20 @@ class EventCalls:
             await stream.send(event("at", at, after))
             gone = await self._send_what_comes(stream, prefixes, after)
         except SlowReader:
-            gone = await self._gone("slow_reader", "what was sent was not taken in time")
+            gone = await self._gone(
+                "slow_reader", "the client read events too slowly; reconnect with Last-Event-ID"
+            )
         await stream.end(event("gone", gone, None))
         return stream.response
 
     async def _send_what_comes(
         self, stream: Stream, prefixes: tuple[str, ...], after: int
     ) -> GoneEvent:
-        """Until the stream has to end; the answer says why. Raises `SlowReader`."""
+        """Send events and heartbeats until the stream must end, and return the final event that gives the reason.
+
+        Raises:
+            SlowReaderError: The client stopped reading.
+        """
         watchers, loop = self._watchers, asyncio.get_running_loop()
         heartbeat_seconds = self._patience.heartbeat_seconds
         quiet_until = loop.time() + heartbeat_seconds
@@ -97,7 +108,7 @@ class EventCalls:
             try:
                 records = await watchers.read(after)
             except NoLongerKept:
-                detail = "events that this reader has not had were dropped: read the locks anew, and watch from now on"
+                detail = "unread events were dropped from the event log; read the locks again and start a new watch"
                 return await self._gone("no_longer_kept", detail)
             if records:
                 after = records[-1].revision
@@ -105,7 +116,7 @@ class EventCalls:
                     await stream.send(data)
                     quiet_until = loop.time() + heartbeat_seconds
             if loop.time() >= quiet_until:
-                # With an id, so that a reader resumes from here although nothing of its prefix happened.
+                # The id lets the client resume from here even if no event matched its prefix.
                 await stream.send(b": alive\nid: %d\n\n" % after)
                 quiet_until = loop.time() + heartbeat_seconds
             else:
@@ -120,22 +131,26 @@ class EventCalls:
 
 
 async def start_after(calls: Calls, after: int | None) -> int:
-    """After which revision events begin. Raises `Problem`: what follows it is not kept, or it is not of this cluster."""
+    """Return the revision after which an event watch starts.
+
+    Raises:
+        Problem: The events following `after` were dropped, or the revision is not from this cluster.
+    """
     event_log = (await calls.node.whole()).event_log
     if after is not None and after > event_log.last_revision:
-        # Either this node is behind the one that the caller has seen, or the number is not from here.
+        # Either this node lags behind the client's previous node, or the revision is from another cluster.
         event_log = (await calls.barrier()).event_log
     return begin_after(event_log, after)
 
 
 def event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes:
-    """One event in the format of the stream. JSON has no bare newline, so its data is one line."""
+    """Encode one server-sent event, with its JSON data on a single line."""
     head = b"" if revision is None else b"id: %d\n" % revision
     return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode(data))
 
 
 def _pieces(records: Iterable[Record], prefixes: tuple[str, ...]) -> Iterator[bytes]:
-    """The events that concern the prefixes, in pieces of a bounded size."""
+    """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
     piece = bytearray()
     for each in events_under(prefixes, records):
         piece += event(each.kind, each, each.revision)

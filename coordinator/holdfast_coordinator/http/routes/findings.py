@@ -1,6 +1,6 @@
-"""What `holdfast doctor` would say, as far as one node can know it without asking the others.
+"""The health checks of `holdfast doctor` that one node can run without contacting its peers.
 
-Rule: pure. What takes two nodes to compare (clocks, settings, versions) is not guessed at, and what is well is not told.
+Checks that compare nodes (clocks, settings, versions) are skipped, and passed checks are not reported.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ if TYPE_CHECKING:
 ONE_IS_ENOUGH: Final = frozenset(
     {"majority", "data directory", "lag", "disk", "disk space", "certificates", "done records"}
 )
-"""The checks that one report decides."""
+"""Names of the health checks that need only one node's report."""
 
 
 def findings(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
-    """Of the answer of `GET /v1/cluster/node`, the bad first. `now_ms`: Unix milliseconds, for certificates."""
+    """Return the health problems found in a node's report, most severe first.
+
+    `now_ms` is the Unix time in milliseconds, for checking certificate expiry.
+    """
     look = Round((report_of(report, 0.0, 0.0),))
     found = [
         each
@@ -30,7 +33,7 @@ def findings(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
     ]
     if look.reports[0].leader is not None:
         return found
-    # Seen from here the others are down. They may as well go on without this node.
+    # The peers look down from here, but may have a quorum without this node.
     rest = [each for each in found if each.check not in ("majority", "lag")]
     return [_alone(report), *rest]
 
@@ -38,13 +41,13 @@ def findings(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
 def _alone(report: Mapping[str, Any]) -> Finding:
     node = str(report["node"])
     away = [peer["name"] for peer in report["peers"] if not peer["connected"]]
-    seen = "it knows no leader: nothing is granted through this node"
+    seen = "this node knows no leader and cannot grant locks"
     if not away:
-        advice = "an election is under way; if it lasts, look at the nodes' logs"
+        advice = "a leader election is in progress; if it does not finish, check the nodes' logs"
         return Finding("leader", "bad", (node,), seen, advice)
     advice = (
-        f"open the console of {' or '.join(away)}. If the cluster goes on there, mend the network of {node}; "
+        f"open the console of {' or '.join(away)}. If the cluster works there, repair the network of {node}; "
         "otherwise start the nodes that are down"
     )
-    seen = f"{seen}. It does not reach {', '.join(away)}"
+    seen = f"{seen}. It cannot reach {', '.join(away)}"
     return Finding("leader", "bad", (node,), seen, advice)

@@ -1,6 +1,4 @@
-"""The calls about the past: the history of one key, the whole event log as a file, and an explanation of the present state of a
-key.
-"""
+"""Endpoints that return a lock's history, explain its current state and export the event log."""
 
 from __future__ import annotations
 
@@ -40,11 +38,14 @@ _EXPORT_HEADERS: Final = {
 
 
 class HistoryCalls:
+    """HTTP handlers for lock history, lock explanations and event log export."""
+
     def __init__(self, calls: Calls, slow_reader_seconds: float) -> None:
         self._calls = calls
         self._slow_reader_seconds = slow_reader_seconds
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes for lock history, explanations and export."""
         return [
             web.get("/v1/locks/explain", self.explain),
             post("/v1/locks/explain", self.read_explain),
@@ -54,12 +55,14 @@ class HistoryCalls:
         ]
 
     async def explain(self, request: web.Request) -> web.Response:
+        """Explain the current state of the lock named in the query string."""
         values = query(request, queries.EXPLAIN)
         consistency = queries.consistency(values)
         wanted = bodies.ExplainBody(queries.required(values, "key"))
         return await self._explain(request, wanted, consistency)
 
     async def read_explain(self, request: web.Request) -> web.Response:
+        """Explain the current state of the lock named in the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         wanted = await decoded(request, bodies.decode_explain)
         return await self._explain(request, wanted, consistency)
@@ -86,11 +89,13 @@ class HistoryCalls:
         return answer(request, aged(found, node.lag_ms) if consistency == "local" else found)
 
     async def history(self, request: web.Request) -> web.Response:
+        """Respond with a page of history for the lock named in the query string."""
         values = query(request, queries.HISTORY)
         consistency = queries.consistency(values)
         return await self._history(request, queries.history(values), consistency)
 
     async def read_history(self, request: web.Request) -> web.Response:
+        """Respond with a page of history for the lock named in the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         wanted = await decoded(request, bodies.decode_history)
         return await self._history(request, wanted, consistency)
@@ -121,13 +126,15 @@ class HistoryCalls:
         return answer(request, aged(page, node.lag_ms) if consistency == "local" else page)
 
     async def export(self, request: web.Request) -> web.StreamResponse:
-        """One state of the event log: its blocks never change, so those that are dropped meanwhile are sent all the same. The
-        event loop runs between the blocks, because converting a full event log takes about as long as an election, and a fast
-        reader causes no pause."""
+        """Stream a consistent copy of the event log as JSON Lines.
+
+        Blocks are immutable, so those dropped during the export are still sent. Each block gets its own time slice,
+        because a fast reader causes no pauses and converting a full log takes about one election timeout.
+        """
         after = queries.revision(query(request, queries.EXPORT)) or 0
         event_log = (await self._calls.barrier()).event_log
         if after + 1 < event_log.first_revision and after > 0:
-            detail = f"the oldest record that is kept is {event_log.first_revision}"
+            detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"
             raise Problem(Code.NO_LONGER_KEPT, detail, first_revision=event_log.first_revision)
         stream = Stream(request, _EXPORT_HEADERS, self._slow_reader_seconds)
         pieces = export(event_log, self._calls.node.status().cluster, after)

@@ -1,8 +1,7 @@
-"""The calls that change a caller's own session or hold. Each of them is its entry in `holdfast.protocol.calls`: the body, the
-operation that it becomes, and the response. Calls that also need keys to be authorized, or an audit, are in `locks`.
+"""Endpoints that change the client's own session or held locks, generated from `holdfast.protocol.calls`.
 
-Rule: these calls name a session and no key. A hold was granted to the identity that owns the session, which may end it whatever
-its present rights are.
+These requests are authorized by session, not by key: the identity that owns a session may end its holds even after
+losing the right to their keys. Endpoints that authorize keys or are audited are in `locks`.
 """
 
 from __future__ import annotations
@@ -32,10 +31,13 @@ PATHS: Final = (
 
 
 class ChangeCalls:
+    """HTTP handlers that open, renew and close sessions, and release, complete, checkpoint and cancel locks."""
+
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes that change the client's own session or held locks."""
         return [
             post(wire.API_PREFIX + path, self._handler(wire.API_PREFIX + path)) for path in PATHS
         ]

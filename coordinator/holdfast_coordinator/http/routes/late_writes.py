@@ -1,7 +1,7 @@
-"""Late writes that resources have refused, as their writers report them: for people who look at a lock.
+"""Client reports of late writes: writes that a resource rejected because of a stale fencing token.
 
-Rule: what is here is told, not known. It decides nothing. It is in the memory of this node alone (clients tell every node), and the
-oldest reports are dropped. The lock table and the event log do not know of it.
+Reports are unverified and purely diagnostic. They are kept in this node's memory, outside the lock table and the event
+log, so clients report to every node.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ if TYPE_CHECKING:
     from holdfast.protocol.bodies import LateWriteBody
 
 KEPT_MAX: Final = 1_000
-"""Less than a megabyte with the longest keys, and a search among them takes a tenth of a millisecond."""
+"""Maximum late-write reports kept in memory: under 1 MB, searchable in 0.1 ms."""
 
 SHOWN_MAX: Final = 20
-"""In one response: the latest."""
+"""Maximum late-write reports in one response; the newest are chosen."""
 
 
 class LateWrites:
-    """What this node was told, oldest first."""
+    """A bounded in-memory log of writes that were rejected for a stale fencing token."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, int], LateWriteView] = {}
 
     def note(self, told: LateWriteBody) -> None:
-        """A repeat changes nothing."""
-        wall_ms = int(datetime.now(UTC).timestamp() * 1000)  # for people: nothing compares it
+        """Store a report of a rejected write, ignoring duplicates and evicting the oldest report when full."""
+        wall_ms = int(datetime.now(UTC).timestamp() * 1000)  # diagnostic only
         report = LateWriteView(told.key, told.fence, told.highest, wall_ms)
         self._reports.setdefault((told.key, told.fence), report)
         if len(self._reports) > KEPT_MAX:
             del self._reports[next(iter(self._reports))]
 
     def latest(self, is_wanted: Callable[[LateWriteView], bool]) -> list[LateWriteView]:
-        """The last of those that are wanted, oldest first."""
+        """Return the most recent late-write reports that match a predicate, oldest first."""
         return [each for each in self._reports.values() if is_wanted(each)][-SHOWN_MAX:]

@@ -1,7 +1,7 @@
-"""The calls that name keys: acquire, reads, and the calls of an operator. `changes` has those about a hold.
+"""Endpoints that address locks by key: acquire, read, force-release and resolve.
 
-Rule: see `calls`. The rate of a quota is checked before the lock table, and only for an acquire that is new to the lock table.
-Repeats and continued waits were accepted before.
+Rate limits are checked before an acquire is submitted. Retries and continued waits are exempt, having been admitted
+before.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.server.rate_limits import Rates
 
 SHOWN_PER_PAGE_MAX: Final = 3_000
-"""Holders and waiters of all locks of a page: some ten milliseconds. A page whose locks have more has fewer locks."""
+"""Number of holders and waiters at which a page of locks is cut short; building that many takes about 10 ms."""
 
 
 class LockCalls:
+    """HTTP handlers that acquire, inspect, force-release and resolve locks."""
+
     def __init__(self, calls: Calls, rates: Rates) -> None:
         self._calls = calls
         self._rates = rates
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes that address locks by key."""
         return [
             post("/v1/locks/acquire", self.acquire),
             post("/v1/locks/late-write", self.late_write),
@@ -56,9 +59,10 @@ class LockCalls:
             post("/v1/closed/read", self.read_closed),
         ]
 
-    # -- a worker ----------------------------------------------------------------------------------------------------------
+    # Client requests
 
     async def acquire(self, request: web.Request) -> web.Response:
+        """Acquire a lock for the client, waiting if requested, and respond with the grant."""
         calls = self._calls
         body = await body_of(request, bodies.decode_acquire)
         operation = operations.acquire(body, calls.new_session, calls.machine_limits)
@@ -66,7 +70,7 @@ class LockCalls:
         authorize(identity, "POST /v1/locks/acquire", operation.keys)
         metrics = calls.metrics
         started = metrics.now()
-        outcome = "cancelled"  # what remains if the caller goes away
+        outcome = "cancelled"  # recorded if the client disconnects
         try:
             if self._rates:
                 ask_rates(self._rates, await calls.node.whole(), owned(identity, operation))
@@ -80,21 +84,23 @@ class LockCalls:
         return answer(request, views.grant_view(granted))
 
     async def late_write(self, request: web.Request) -> web.Response:
+        """Record a client's report that a write was rejected for a stale fencing token."""
         told = operations.late_write(await body_of(request, bodies.decode_late_write))
         authorize(identity_of(request), "POST /v1/locks/late-write", (told.key,))
         self._calls.late_writes.note(told)
         return answer(request, views.NotedView(noted=True))
 
-    # -- an operator -------------------------------------------------------------------------------------------------------
+    # Operator requests
 
     async def force_release(self, request: web.Request) -> web.Response:
+        """Release another client's lock on behalf of an operator."""
         identity, told = identity_of(request), audit_of(request)
         operation = operations.force_release(await body_of(request, bodies.decode_force_release))
         told.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
         operation = replace(operation, operator=operator_of(identity, operation.operator))
         if not identity.may_all(Right.FORCE):
-            # A hold of this key may stand on others, too. Which they are is seen where it ends, and in the same moment.
+            # The hold may cover other keys too. The lock table checks the right to those atomically.
             asked = msgspec.structs.asdict(operation)
             operation = ForceReleaseWithin(**asked, prefixes=identity.rights[Right.FORCE])
         forced = await self._calls.submit(identity, operation, ForceReleased)
@@ -102,6 +108,7 @@ class LockCalls:
         return answer(request, views.ForceReleasedView(list(forced.tokens), forced.floor))
 
     async def resolve(self, request: web.Request) -> web.Response:
+        """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, told = identity_of(request), audit_of(request)
         operation = operations.resolve(await body_of(request, bodies.decode_resolve))
         told.update(operator=operation.operator, reason=operation.reason, tokens=[operation.token])
@@ -113,14 +120,16 @@ class LockCalls:
         told.update(resolved=resolved.resolved)
         return answer(request, views.ResolvedView(resolved.resolved))
 
-    # -- looking -----------------------------------------------------------------------------------------------------------
+    # Reads
 
     async def list(self, request: web.Request) -> web.Response:
+        """Respond with the lock or the page of locks selected by the query string."""
         values = query(request, queries.LOCKS)
         consistency = queries.consistency(values)
         return await self._read(request, queries.locks(values), consistency)
 
     async def read(self, request: web.Request) -> web.Response:
+        """Respond with the lock or the page of locks selected by the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         return await self._read(request, await decoded(request, bodies.decode_read), consistency)
 
@@ -155,6 +164,7 @@ class LockCalls:
         return answer(request, await calls.scan(scan, consistency, page))
 
     async def check(self, request: web.Request) -> web.Response:
+        """Respond with whether a fencing token belongs to a current holder of the lock."""
         values = query(request, queries.CHECK)
         consistency = queries.consistency(values)
         key, token = queries.check(values)
@@ -164,11 +174,13 @@ class LockCalls:
         )
 
     async def list_closed(self, request: web.Request) -> web.Response:
+        """Respond with a page of closed keys (delayed, in doubt or done) selected by the query string."""
         values = query(request, queries.CLOSED)
         consistency = queries.consistency(values)
         return await self._read_closed(request, queries.closed(values), consistency)
 
     async def read_closed(self, request: web.Request) -> web.Response:
+        """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         wanted = await decoded(request, bodies.decode_closed)
         return await self._read_closed(request, wanted, consistency)

@@ -1,7 +1,7 @@
-"""The calls that add a node to the cluster, and remove one, while it serves.
+"""Endpoints that add nodes to a running cluster and remove them.
 
-Rule: only the form of an address is checked here. The leader decides whether a change is safe (`raft.membership`), and the response
-contains its reason for a refusal.
+Only the syntax of names and addresses is checked here. The leader decides whether a change is safe (`raft.membership`),
+and the response gives its reason for a refusal.
 """
 
 from __future__ import annotations
@@ -22,19 +22,23 @@ if TYPE_CHECKING:
 
 
 class MemberCalls:
+    """HTTP handlers that change the cluster's membership."""
+
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes for membership changes."""
         return [
             post("/v1/cluster/members/add", self.add),
             post("/v1/cluster/members/remove", self.remove),
         ]
 
     async def add(self, request: web.Request) -> web.Response:
+        """Validate a new node's name and addresses, and add the node to the cluster."""
         body = await body_of(request, bodies.decode_add_member)
         if not is_name(body.node):
-            raise bad_request("node", f"is not a name: {NAME_RULE}")
+            raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         try:
             raft = parse_address(body.raft)
         except ValueError as error:
@@ -46,9 +50,10 @@ class MemberCalls:
         return answer(request, views.MemberAdded(body.node))
 
     async def remove(self, request: web.Request) -> web.Response:
+        """Remove the named node from the cluster."""
         body = await body_of(request, bodies.decode_remove_member)
         if not is_name(body.node):
-            raise bad_request("node", f"is not a name: {NAME_RULE}")
+            raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         audit_of(request).update(node=body.node)
         with translate_admin_refusal():
             await self._calls.node.remove_member(body.node)
@@ -56,12 +61,14 @@ class MemberCalls:
 
 
 def _url(written: str) -> str:
-    """Where callers find a node: a scheme, a host and a port, and nothing else. Raises `Problem`."""
+    """Normalize a node's URL, raising `Problem` unless it has exactly a scheme, a host and a port."""
     scheme, _, rest = written.partition("://")
     try:
         address = parse_address(rest)
     except ValueError as error:
-        raise bad_request("http", f"is no URL such as http://10.0.0.4:7601: it {error}") from None
+        raise bad_request(
+            "http", f"must be a URL such as http://10.0.0.4:7601, but the address {error}"
+        ) from None
     if scheme not in ("http", "https") or urlsplit(written).netloc != rest:
-        raise bad_request("http", "is no URL such as http://10.0.0.4:7601")
+        raise bad_request("http", "must be a URL such as http://10.0.0.4:7601")
     return f"{scheme}://{address}"

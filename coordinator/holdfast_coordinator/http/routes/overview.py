@@ -1,7 +1,7 @@
-"""Calls that find the cause when a lock is stuck: the top of the locks, wait chains, sessions, findings.
+"""Diagnostic endpoints for stuck locks: most contended locks, wait chains, sessions and health findings.
 
-Rule: see `calls`. These lists are ranked and have one page: to see more, narrow the search. Keys come in a body, never in a URL,
-because proxies log URLs.
+Results are ranked and not paginated; a narrower search shows more. Keys are sent in request bodies because proxies log
+URLs.
 """
 
 from __future__ import annotations
@@ -40,18 +40,21 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
 
 REFS_KEPT: Final = 2_048
-"""Sessions that were shown lately: to find one by its reference again takes no search among all of them."""
+"""Number of recently listed sessions that can be found by public reference without a full scan."""
 
 REFS_PER_STEP: Final = 2_000
-"""Sessions whose references are computed in one go, which takes two or three milliseconds."""
+"""Session references hashed per scan step, which takes 2 to 3 ms."""
 
 
 class OverviewCalls:
+    """HTTP handlers for diagnosing contended locks, sessions and node health."""
+
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
         self._refs: OrderedDict[str, str] = OrderedDict()
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP routes of the diagnostic endpoints."""
         return [
             post("/v1/locks/top", self.top),
             post("/v1/locks/wait-chain", self.chain_of),
@@ -60,6 +63,7 @@ class OverviewCalls:
         ]
 
     async def top(self, request: web.Request) -> web.Response:
+        """Respond with the locks that have the most waiters or have been held longest."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         calls, identity = self._calls, identity_of(request)
         body = await decoded(request, bodies.decode_top)
@@ -75,6 +79,7 @@ class OverviewCalls:
         return answer(request, await calls.scan(scan, consistency, page))
 
     async def chain_of(self, request: web.Request) -> web.Response:
+        """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         identity = identity_of(request)
         key = operations.explain(await decoded(request, bodies.decode_explain))
@@ -89,6 +94,7 @@ class OverviewCalls:
         return await self._calls.read(request, consistency, look)
 
     async def sessions(self, request: web.Request) -> web.Response:
+        """Respond with the sessions that match an owner prefix, a token or a session reference."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         calls, identity = self._calls, identity_of(request)
         body = await decoded(request, bodies.decode_sessions)
@@ -137,9 +143,10 @@ class OverviewCalls:
         return lambda session: session_ref(session.id) == wanted
 
     async def findings(self, request: web.Request) -> web.Response:
+        """Respond with the health problems that this node can detect by itself."""
         query(request, queries.NONE)
         report = await read_node_report(self._calls)
-        now = datetime.now(UTC)  # certificates end by the calendar
+        now = datetime.now(UTC)  # certificate expiry uses wall-clock time
         found = findings(msgspec.to_builtins(report), int(now.timestamp() * 1000))
         views = [
             FindingView(each.check, each.severity, list(each.nodes), each.seen, each.advice)
@@ -155,7 +162,7 @@ def _begins_with(owner: str, identity: Identity) -> Callable[[Session], bool]:
 
 
 def _may_see(identity: Identity, session: Session) -> bool:
-    """Who may not read every key sees those sessions that have to do with a key that it may read."""
+    """Return whether `identity` may read all keys, or at least one that the session holds or waits for."""
     if identity.may_all(Right.READ):
         return True
     wanted = [hold.keys for hold in session.holds.values()]

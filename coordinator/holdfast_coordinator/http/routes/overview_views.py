@@ -1,6 +1,6 @@
-"""The responses of `overview`: locks and sessions at a glance, with the leases of their holders.
+"""Response types of the diagnostic endpoints for locks and sessions, as specified in `openapi.yaml`.
 
-Pure, as `holdfast.protocol.views`, and described in openapi.yaml. They contain no key that the caller may not read.
+Responses omit the keys that the client may not read.
 """
 
 from __future__ import annotations
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
 
 SHOWN_IN_LIST: Final = 5
-"""Holds, and waits, of each session on a page of them."""
+"""Maximum holds, and maximum waits, shown for each session in a listing."""
 
 
 class HolderLease(msgspec.Struct, frozen=True):
-    """`ttl_ms` less `remaining_ms` is how long ago the lease began anew: a client renews it about every third of it."""
+    """A lock holder and the state of its lease.
+
+    `ttl_ms - remaining_ms` is the time since the last renewal. Clients renew after about a third of `ttl_ms`.
+    """
 
     token: int
     session_ref: str
@@ -41,8 +44,11 @@ class HolderLease(msgspec.Struct, frozen=True):
 
 
 class TopLock(msgspec.Struct, frozen=True):
-    """`holder`: the one who has held it the longest; `waits_for`: the keys that it waits for itself. `waited_ms`: of the first in
-    the queue."""
+    """A summary of one lock in a ranking by contention or hold time.
+
+    `holder` is the oldest holder, and `waits_for` lists the keys for which that holder is waiting. `waited_ms` is the
+    wait of the first request in the queue.
+    """
 
     key: str
     holder: HolderLease | None
@@ -53,6 +59,8 @@ class TopLock(msgspec.Struct, frozen=True):
 
 
 class TopLocks(msgspec.Struct, frozen=True):
+    """The response with a ranking of locks and the recently rejected late writes."""
+
     locks: list[TopLock]
     late_writes: list[LateWriteView]
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -60,13 +68,15 @@ class TopLocks(msgspec.Struct, frozen=True):
 
 
 class ChainLink(msgspec.Struct, frozen=True):
+    """One step of a wait chain: a lock, its holder, and the keys for which that holder is waiting."""
+
     key: str
     holder: HolderLease
     waits_for: list[str]
 
 
 class WaitChain(msgspec.Struct, frozen=True):
-    """`cycle`: the last one waits for an earlier one."""
+    """A chain of lock holders, each waiting for the next; `cycle` marks a probable deadlock."""
 
     key: str
     links: list[ChainLink]
@@ -76,6 +86,8 @@ class WaitChain(msgspec.Struct, frozen=True):
 
 
 class SessionHold(msgspec.Struct, frozen=True):
+    """A lock held by a session, as shown in a session listing."""
+
     token: int
     keys: list[str]
     mode: str
@@ -84,6 +96,8 @@ class SessionHold(msgspec.Struct, frozen=True):
 
 
 class SessionWait(msgspec.Struct, frozen=True):
+    """A session's queued acquire request, as shown in a session listing."""
+
     keys: list[str]
     mode: str
     context: str | None
@@ -92,7 +106,7 @@ class SessionWait(msgspec.Struct, frozen=True):
 
 
 class SessionRow(msgspec.Struct, frozen=True):
-    """`hold_count` and `wait_count` count all, `holds` and `waits` are the oldest."""
+    """A summary of one session: its lease, its oldest holds and waits, and their total counts."""
 
     session_ref: str
     owner: str | None
@@ -105,12 +119,16 @@ class SessionRow(msgspec.Struct, frozen=True):
 
 
 class SessionRows(msgspec.Struct, frozen=True):
+    """The response with a list of session summaries."""
+
     sessions: list[SessionRow]
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class FindingView(msgspec.Struct, frozen=True):
+    """A failed health check, with the affected nodes, the observation and the suggested remedy."""
+
     check: str
     severity: str
     nodes: list[str]
@@ -119,12 +137,14 @@ class FindingView(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
+    """The response with the health problems that one node has detected."""
+
     node: str
     findings: list[FindingView]
 
 
 class Shower:
-    """Makes views of one state for one identity."""
+    """A builder of lock and session summaries that omits the keys an identity may not read."""
 
     def __init__(self, state: State, identity: Identity, session_ref: Callable[[str], str]) -> None:
         self._state = state
@@ -132,6 +152,7 @@ class Shower:
         self._session_ref = session_ref
 
     def lock(self, key: str) -> TopLock:
+        """Summarize the oldest holder and the wait queue of a lock."""
         state = self._state
         holds, queue = holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
@@ -147,10 +168,12 @@ class Shower:
         )
 
     def link(self, link: Link) -> ChainLink:
+        """Build the response form of one step in a wait chain."""
         waits_for = () if link.waiter is None else link.waiter.keys
         return ChainLink(link.key, self._lease(link.hold), keys_shown(self._identity, waits_for))
 
     def session(self, session: Session, shown_max: int) -> SessionRow:
+        """Summarize a session, listing at most `shown_max` of its holds and of its waits."""
         holds = list(filter(self._may_see, session.holds.values()))
         waits = list(filter(self._may_see, (session.waiters or {}).values()))
         return SessionRow(

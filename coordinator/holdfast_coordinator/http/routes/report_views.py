@@ -1,7 +1,4 @@
-"""The response of `GET /v1/cluster/node`: the report of one node.
-
-Pure, as `holdfast.protocol.views`, and described in openapi.yaml.
-"""
+"""Response types for a node's diagnostic report and the cluster status, as specified in `openapi.yaml`."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class FormatLevelsView(msgspec.Struct, frozen=True):
-    """`current`: of the log, as far as it is applied here; the others: what this version knows."""
+    """The log format version in effect on a node, and the range of versions that the node supports."""
 
     current: int
     min: int
@@ -27,6 +24,8 @@ class FormatLevelsView(msgspec.Struct, frozen=True):
 
 
 class PeerView(msgspec.Struct, frozen=True):
+    """The connection state and software version of another cluster member."""
+
     name: str
     connected: bool
     version: str | None
@@ -34,6 +33,8 @@ class PeerView(msgspec.Struct, frozen=True):
 
 
 class SyncsView(msgspec.Struct, frozen=True):
+    """The count and latency of a node's disk syncs, in microseconds."""
+
     count: int
     median_us: int
     p99_us: int
@@ -41,6 +42,8 @@ class SyncsView(msgspec.Struct, frozen=True):
 
 
 class CertificateView(msgspec.Struct, frozen=True):
+    """A configured TLS certificate with its expiry time, or the error from reading it."""
+
     use: str
     file: str
     not_after_ms: int | None
@@ -48,6 +51,8 @@ class CertificateView(msgspec.Struct, frozen=True):
 
 
 class StorageView(msgspec.Struct, frozen=True):
+    """A node's journal size, snapshot position and free disk space."""
+
     journal_bytes: int
     log_entries: int
     snapshot_index: int
@@ -55,7 +60,7 @@ class StorageView(msgspec.Struct, frozen=True):
 
 
 class LocksView(msgspec.Struct, frozen=True):
-    """`*_total`: since the cluster began."""
+    """Counts of the lock table's contents; the `*_total` fields accumulate over the cluster's lifetime."""
 
     sessions: int
     holds: int
@@ -80,6 +85,8 @@ class LimitsView(msgspec.Struct, frozen=True):
 
 
 class NodeReportView(msgspec.Struct, frozen=True):
+    """The diagnostic report of one node, returned by `GET /v1/cluster/node`."""
+
     cluster: str
     node: str
     version: str
@@ -106,6 +113,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
 def node_report_view(
     status: ClusterStatus, report: NodeReport, machine: Machine, *, ready: bool, lag_ms: int | None
 ) -> NodeReportView:
+    """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
     vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
     levels = (report.format_level, report.format_level_min, report.format_level_max)
     return NodeReportView(
@@ -143,6 +151,7 @@ def _storage(status: ClusterStatus, vitals: Vitals) -> StorageView:
 
 
 def cluster_view(status: ClusterStatus, state_hash: bytes | None = None) -> ClusterView:
+    """Build the response of `GET /v1/cluster` from the node's view of the cluster."""
     members = [
         MemberView(n.name, n.http, n.raft, n.state, n.match_index, n.votes) for n in status.nodes
     ]

@@ -1,7 +1,7 @@
-"""The HTTP API of a node: the application, and its socket.
+"""Assembly and startup of a node's aiohttp application.
 
-Rule: every response is a success or a problem, whatever happened. The access log is off, because a query contains keys, and keys
-may be personal data. An internal error is logged with its place in the code, never with what the caller sent.
+Every failure becomes a problem response. The access log is disabled because query strings contain lock keys, which may
+be personal data. Internal errors are logged with a traceback but without request data.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ if TYPE_CHECKING:
     from holdfast_coordinator.server_certificates import ServerCertificate
 
 SESSION_ID_BYTES: Final = 16
-"""128 random bits: nobody guesses one, and no two are ever the same."""
+"""Random bytes in a session id: 128 bits rule out guessing and collisions."""
 
 BACKLOG: Final = 1024
-"""Connections that the kernel keeps for us while the loop is busy; a crowd of workers arrives at once after a failover."""
+"""Size of the kernel's accept queue, large enough for the burst of connections after a failover."""
 
 KEEPALIVE_SECONDS: Final = 75.0
-"""How long an idle connection is kept: longer than the usual time between renewals, so that a client need not connect anew."""
+"""Idle timeout of a connection, longer than the usual interval between lease renewals."""
 
 SHUTDOWN_GRACE_SECONDS: Final = 1.0
-"""What a request in progress gets when the node stops. Enough for any that does not wait; a waiter asks another node."""
+"""Time that in-flight requests get to finish at shutdown; lock waiters retry on another node."""
 
 _UNMATCHED: Final = "(none)"
 
@@ -69,15 +69,16 @@ DIRECT: Final = web.AppKey("direct", Direct)
 
 
 class HttpFailure(Exception):
-    """The node cannot listen for HTTP. `str()` is a sentence for the person who started it."""
+    """Failure to bind the HTTP port, with a message meant for the operator."""
 
 
 def new_session_id() -> str:
+    """Generate a random, unguessable session id."""
     return os.urandom(SESSION_ID_BYTES).hex()
 
 
 def openapi_document() -> bytes:
-    """The description of the API, as it is served."""
+    """Read the packaged OpenAPI specification of the HTTP API."""
     return (
         importlib.resources.files("holdfast_coordinator.http").joinpath("openapi.yaml").read_bytes()
     )
@@ -95,11 +96,11 @@ def create_app(
     patience: Patience = Patience(),  # noqa: B008 - frozen
     console: bool = True,
 ) -> web.Application:
-    """The application that answers for `node`. `machine_limits` must be those that the node's machine was made with. `console`:
-    with the page for people.
+    """Create the aiohttp application that serves the HTTP API for `node`.
 
-    Run it with `handler_cancellation=True` (as `start_http` does), or the node does not learn that a waiting caller has
-    disconnected.
+    `machine_limits` must match the limits of the node's lock table. `console` enables the web console. Run the
+    application with `handler_cancellation=True`, as `start_http` does, or the node will not notice when a waiting
+    client disconnects.
     """
     limits = http_limits or HttpLimits()
     metrics = metrics or Metrics()
@@ -147,15 +148,17 @@ def create_app(
 
 
 def _require_rights(app: web.Application) -> None:
-    """A route that nobody has thought about is not served."""
+    """Raise `RuntimeError` if a registered route has no access rule."""
     for route in app.router.routes():
         method = "GET" if route.method == "HEAD" else route.method
         if route.resource is None or f"{method} {route.resource.canonical}" not in CALLS:
-            raise RuntimeError(f"{route!r} has no entry in rights.CALLS")
+            raise RuntimeError(
+                f"{route!r} has no access rule; add one to rights.ROUTE_ACCESS_RULES"
+            )
 
 
 def _outermost(metrics: Metrics, in_progress: InProgress) -> Middleware:
-    """Counts, bounds, and turns whatever was raised into a problem."""
+    """Create the middleware that records metrics, limits concurrency and converts exceptions to error responses."""
 
     @web.middleware
     async def outermost(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -167,16 +170,21 @@ def _outermost(metrics: Metrics, in_progress: InProgress) -> Middleware:
             connection.request_began()
         try:
             if in_progress.count > in_progress.count_max:
-                raise Problem(Code.OVERLOADED, "this node has too many requests in progress")
+                raise Problem(
+                    Code.OVERLOADED,
+                    f"this node has too many requests in progress (limit {in_progress.count_max}); retry later or on another node",
+                )
             response = await handler(request)
             status = response.status
         except Exception as error:
             if isinstance(error, ConnectionError) and _has_gone(request):
                 raise
             if request.writer.output_size > 0:
-                # A stream has begun: a second answer would be taken for a part of it. The connection ends in the middle.
+                # The response has started, so an error body would corrupt it. Drop the connection instead.
                 problem_responses.log_fault(error, route=_route(request), method=request.method)
-                raise ConnectionError("the answer has begun; a problem cannot be sent") from error
+                raise ConnectionError(
+                    "cannot send an error: the response has already started"
+                ) from error
             problem = _problem_of(error, request)
             metrics.count_rejected(problem.code.value, problem.limit)
             status = problem.status
@@ -209,13 +217,17 @@ def _problem_of(error: Exception, request: web.Request) -> Problem:
     if isinstance(error, web.HTTPException):
         return problem_responses.of_http_exception(error)
     if isinstance(error, web.RequestPayloadError):
-        return Problem(Code.BAD_REQUEST, "body: it is not transferred correctly", field="body")
+        return Problem(
+            Code.BAD_REQUEST,
+            "body: the transfer is malformed; check Content-Length and Transfer-Encoding",
+            field="body",
+        )
     problem_responses.log_fault(error, route=_route(request), method=request.method)
     return problem_responses.internal()
 
 
 class _ProblemConnection(Connection):
-    """A connection whose unreadable requests get a problem too: those never reach the application."""
+    """An HTTP connection that sends a JSON error response even when the request cannot be parsed."""
 
     limits: HttpLimits
     metrics: Metrics
@@ -228,7 +240,7 @@ class _ProblemConnection(Connection):
         message: str | None = None,
     ) -> web.StreamResponse:
         if request.writer.output_size > 0:
-            raise ConnectionError("the answer has begun; a second one cannot be sent") from exc
+            raise ConnectionError("cannot send an error: the response has already started") from exc
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             problem_responses.log_fault(exc, route=_UNMATCHED, method="other")
             problem = problem_responses.internal()
@@ -241,8 +253,11 @@ class _ProblemConnection(Connection):
 
 
 class HttpServer:
-    """A listening node. `close()` before the node stops: waiting callers are cancelled, and the node can still withdraw them.
-    `doors`, `metrics` and `rates` count for the node as a whole, whatever its callers speak."""
+    """A handle to a node's running HTTP server.
+
+    Close the server before stopping the node, so that the node can still withdraw the cancelled waiters. The connection
+    limiter, metrics and rate limiter are shared with the Redis port.
+    """
 
     def __init__(
         self,
@@ -263,7 +278,7 @@ class HttpServer:
         self.port = port
 
     async def close(self) -> None:
-        """Stop listening, give requests in progress `shutdown_grace_seconds`, cancel the rest. May be called again."""
+        """Stop listening, and cancel requests that outlast the shutdown grace period; safe to call twice."""
         self._listener.close()
         await self._runner.cleanup()
 
@@ -284,9 +299,12 @@ async def start_http(
     console: bool = True,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
-    """Listen on `host`:`port` (0: any free port; see `HttpServer.port`) and answer for `node`; over TLS with a `certificate`.
+    """Start serving the HTTP API for `node` on `host` and `port`.
 
-    Raises `HttpFailure` with a sentence if the port is in use or the address is not this machine's.
+    Port 0 selects a free port, available as `HttpServer.port`. A `certificate` enables TLS.
+
+    Raises:
+        HttpListenError: The port is in use, or the address does not belong to this machine.
     """
     app = create_app(
         node,
@@ -308,7 +326,7 @@ async def start_http(
     await runner.setup()
     server = runner.server
     if server is None:
-        raise RuntimeError("the runner has been set up and has no server")
+        raise RuntimeError("internal error: aiohttp's runner has no server after setup")
     loop = asyncio.get_running_loop()
     limits, counts = http_limits or HttpLimits(), app[METRICS]
     doors = Doors(

@@ -1,8 +1,7 @@
-"""A response that is sent piece by piece, to a client that may be slow.
+"""Chunked HTTP responses with backpressure and a timeout for slow readers.
 
-Rule: at most one piece and the buffer of the connection (64 KiB) are under way to one client. If it reads nothing for
-`patience_seconds`, it gets a final message, the same time again to read the rest, and is then disconnected. This module does not
-know what is sent.
+At most one chunk plus the connection's 64 KiB buffer is in flight per client. A client that reads nothing within the
+timeout gets a final message and one more timeout to read the rest, and is then disconnected.
 """
 
 from __future__ import annotations
@@ -19,32 +18,38 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
 TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
-"""Linux: after how many milliseconds without an acknowledgement the kernel gives a connection up."""
+"""Linux socket option that drops a connection after so many milliseconds without a TCP acknowledgement."""
 
 ACKNOWLEDGED_WITHIN_PATIENCES: Final = 3
-"""A reader whose machine was switched off acknowledges nothing, and says nothing. Without this it would count as a reader for a
-quarter of an hour."""
+"""The TCP acknowledgement timeout as a multiple of the slow-reader timeout.
+
+Without this timeout, a client whose machine lost power would stay connected for about 15 minutes.
+"""
 
 PIECE_BYTES: Final = 32 * 1024
-"""Written at once. Less than the 64 KiB after which aiohttp waits for the reader by itself, for as long as it takes."""
+"""Bytes per socket write, below the 64 KiB at which aiohttp waits for the reader without a timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a stream waits. Not in cluster.yml: nobody has a reason to change it but a test that has less time."""
+    """Heartbeat interval and slow-reader timeout of streaming responses; only tests override them."""
 
     heartbeat_seconds: float = 10.0
-    """After so long without an event comes a line that says nothing: proxies keep the connection, and a reader can tell a quiet
-    cluster from a dead connection."""
+    """Idle time before a heartbeat is sent, so that proxies and clients know that the connection is alive."""
     slow_reader_seconds: float = 10.0
-    """What a reader gets to take what is on its way; then it is told, and gets as long again to read that."""
+    """Time allowed for a client to read pending data, and again to read the final error message."""
 
 
 class SlowReader(Exception):
-    """What was sent was not taken in time. Call `end` with the last words, or `cut_off`."""
+    """A timeout while waiting for the client to read a streamed response.
+
+    The handler must then call `ChunkedResponse.finish` or `ChunkedResponse.abort`.
+    """
 
 
 class Stream:
+    """A streamed HTTP response whose writes time out if the client stops reading."""
+
     def __init__(
         self, request: web.Request, headers: Mapping[str, str], patience_seconds: float
     ) -> None:
@@ -54,6 +59,7 @@ class Stream:
         self.response = web.StreamResponse(headers=headers)
 
     async def begin(self) -> None:
+        """Set the TCP acknowledgement timeout and send the response headers."""
         transport = self._request.transport
         connection = None if transport is None else transport.get_extra_info("socket")
         if connection is not None and TCP_USER_TIMEOUT is not None:
@@ -62,7 +68,7 @@ class Stream:
         await self.response.prepare(self._request)
 
     async def send(self, data: bytes) -> None:
-        """Raises `SlowReader`."""
+        """Send `data` in chunks, raising `SlowReaderError` if the client does not keep up."""
         request = self._request
         for start in range(0, len(data), PIECE_BYTES):
             await self._write(data[start : start + PIECE_BYTES])
@@ -70,19 +76,19 @@ class Stream:
                 raise SlowReader
 
     async def end(self, last: bytes) -> None:
-        """Send `last` (short) behind what is on its way and end the answer, or cut the reader off if it does not take it."""
+        """Send a short final chunk and end the response, aborting the connection if the client does not read in time."""
         if not await self._in_time(self._finish(last, self._stuck)):
             self.cut_off()
 
     def cut_off(self) -> None:
-        """End the connection in the middle: the reader knows that this was not all, and what is buffered for it does not stay."""
+        """Abort the connection and discard buffered data, so that the client sees a truncated response."""
         if self._stuck is not None:
             self._stuck.cancel()
         if self._request.transport is not None:
             self._request.transport.abort()
 
     async def _write(self, piece: bytes) -> None:
-        # aiohttp counts what was written, and would wait here, without a bound, whenever it is more than 64 KiB.
+        # Reset aiohttp's byte count: above 64 KiB, `write` would wait for the reader without a timeout.
         self._request.writer.buffer_size = 0
         await self.response.write(piece)
 
@@ -93,8 +99,8 @@ class Stream:
         await self.response.write_eof()
 
     async def _in_time(self, waiting: Awaitable[None]) -> bool:
-        # What waits for the connection is left alone, not cancelled: aiohttp keeps one waiter for each connection, and would take
-        # a cancelled one for the cancellation of the next who waits.
+        # Do not cancel the task on timeout. aiohttp shares one drain future per connection, so cancelling
+        # that future would also cancel the next writer.
         task = asyncio.ensure_future(waiting)
         try:
             done, _ = await asyncio.wait({task}, timeout=self._patience_seconds)

@@ -1,14 +1,16 @@
-"""Connections before their requests: how many there may be, TLS, and time limits.
+"""Accepting client connections: connection limits, TLS handshakes and timeouts.
 
-Rule: an idle or slow client cannot keep a connection, and many clients that connect at once do not affect others:
+Every phase has a timeout, so an idle or slow client cannot occupy a connection:
 
-    accepted --(counted: in all, and from this address)--> [a byte, then TLS, each at most TLS_SECONDS_MAX]
-    --> a head, at most `head_read_ms_max` --> a body, at most 10 s (`calls`) --> the handler
-    --> the response, taken within ANSWER_SECONDS_MAX --> idle, at most 75 s
+    first byte, TLS handshake    TLS_HANDSHAKE_TIMEOUT_SECONDS each
+    request headers              head_read_ms_max
+    request body                 10 s
+    reading the response         RESPONSE_WRITE_TIMEOUT_SECONDS
+    idle                         75 s
 
-A connection above the limit is reset at once, which costs less than any response, and its client tries another node. A connection
-is counted from the moment at which it is accepted, so those that never complete TLS count as well. Certificates are checked for
-each connection, so that new files need no restart. Not known here: the requests.
+Connections count towards the limits from the moment of acceptance, including those that never complete TLS. A
+connection above a limit is reset, which is cheaper than any response, and the client tries another node. Certificate
+files are checked for each connection, so replacing them needs no restart.
 """
 
 from __future__ import annotations
@@ -37,22 +39,22 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.http")
 
 ACCEPTED_AT_ONCE_MAX: Final = 128
-"""In one turn of the loop: a flood of connections does not keep it from what is inside."""
+"""Maximum connections accepted per event loop iteration, so that a flood cannot starve existing clients."""
 
 ACCEPT_AGAIN_SECONDS: Final = 0.1
-"""No descriptor is left, or no memory: some of what is there will have ended."""
+"""Delay before accepting connections again after running out of file descriptors or memory."""
 
 TLS_SECONDS_MAX: Final = 10.0
-"""For the handshake: three packets. Five round trips around the world, with one lost, are below three seconds."""
+"""Timeout of the TLS handshake; five intercontinental round trips with one lost packet take under 3 s."""
 
 ANSWER_SECONDS_MAX: Final = 30.0
-"""For a caller to take what is on its way to it. A page of a thousand locks is taken in that time by a telephone in a train."""
+"""Time allowed for a client to read a buffered response: enough for 1,000 locks over a poor mobile link."""
 
 GRACE_TURNS: Final = 16
-"""Of the loop, for what is in the socket: it is read, becomes a request, and that a task, within six."""
+"""Extra event loop iterations before a header timeout takes effect; received data reaches its handler within six."""
 
 IPV6_NETWORK_BITS: Final = 64
-"""What one caller of IPv6 has to itself: its addresses count as one."""
+"""Length of the IPv6 prefix whose addresses count as a single client."""
 
 END_OF_HEAD: Final = b"\r\n\r\n"
 
@@ -64,8 +66,10 @@ ANSWER_NOT_TAKEN: Final = "answer_not_taken"
 
 
 class Doors:
-    """The number of open connections, in all and by address. `ended` is called with the reason when a connection is refused or
-    cut off."""
+    """A limit on open connections, in total and per client address.
+
+    `on_dropped` is called with the reason whenever a connection is rejected or aborted.
+    """
 
     def __init__(
         self, total_max: int, per_peer_max: int, ended: Callable[[str], object] = lambda _: None
@@ -77,7 +81,7 @@ class Doors:
         self.count = 0
 
     def enter(self, peer: str) -> bool:
-        """Whether there is room. If not, `ended` is called."""
+        """Reserve a connection slot for `peer`, or report the exceeded limit and return False."""
         inside = self._by_peer.get(peer, 0)
         if self.count >= self._total_max or inside >= self._per_peer_max:
             self.ended(CONNECTIONS_MAX if self.count >= self._total_max else PER_PEER_MAX)
@@ -87,7 +91,7 @@ class Doors:
         return True
 
     def leave(self, peer: str) -> None:
-        """Once for each that entered."""
+        """Release a connection slot that was reserved for `peer`."""
         self.count -= 1
         left = self._by_peer[peer] - 1
         if left:
@@ -97,7 +101,7 @@ class Doors:
 
 
 def peer_of(peername: Any) -> str:
-    """What counts as one address, of what a socket says (`getpeername`)."""
+    """Return the IPv4 address or IPv6 network under which a socket's peer counts towards connection limits."""
     try:
         address = ipaddress.ip_address(str(peername[0]).partition("%")[0])
     except (ValueError, TypeError, IndexError):
@@ -110,8 +114,11 @@ def peer_of(peername: Any) -> str:
 
 
 class Guest(asyncio.BaseProtocol):
-    """A connection that a `Listener` has let in, whatever it speaks. It sets `was_made` when it is made, and calls `left` when it
-    is over; for one that never came through TLS the listener does that."""
+    """The base protocol of HTTP and Redis connections that occupy a slot in the connection limiter.
+
+    A subclass sets `was_established` in `connection_made` and calls `release_slot` in `connection_lost`. If the TLS
+    handshake fails, the listener releases the slot instead.
+    """
 
     doors: Doors
     left: Callable[[], object]
@@ -119,7 +126,7 @@ class Guest(asyncio.BaseProtocol):
 
 
 AIOHTTP_KNOWN: Final = "3.14."
-"""The versions for which `_receive_call` was written: it uses private parts of aiohttp, which others may not have."""
+"""Version prefix of the aiohttp releases whose private members the fast path was tested against."""
 
 _PRIVATE_PARTS: Final = (
     "_close",
@@ -139,7 +146,10 @@ def can_answer_directly(
     parser: type = HttpRequestParser,
     version: str = aiohttp.__version__,
 ) -> bool:
-    """Whether a `Connection` may have `direct`. If not, every request goes the ordinary way, which costs time and nothing else."""
+    """Return whether the installed aiohttp has the private members that the fast path needs.
+
+    Otherwise every request takes the general path, which is slower but behaves the same.
+    """
     return (
         version.startswith(AIOHTTP_KNOWN)
         and all(hasattr(handler, part) for part in _PRIVATE_PARTS)
@@ -149,29 +159,31 @@ def can_answer_directly(
 
 
 class Connection(web.RequestHandler, Guest):
-    """A connection that speaks HTTP. The handler of a request reports when it begins and when it ends."""
+    """An aiohttp server connection extended with read and write timeouts and the fast path."""
 
     head_seconds_max: float
     direct: Direct | None = None
-    """Only if `can_answer_directly`."""
+    """The HTTP fast path, or None if the installed aiohttp does not support it."""
     _call: DirectCall | None = None
-    """The request in progress, if `direct` has it. The task of this connection waits meanwhile, as between two requests."""
+    """The fast-path request in progress, during which aiohttp's connection task stays asleep."""
     _held = b""
-    """What has come and is not yet parsed."""
+    """Received bytes that have not been parsed yet."""
     _timer: asyncio.Handle | None = None
     _stuck: asyncio.TimerHandle | None = None
     _is_between_requests = True
     _rest: StreamReader | None = None
-    """Of the body of a request that was answered before it had come."""
+    """The body of a request whose response was sent before the body had fully arrived."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the timeout for the first request's headers."""
         self.was_made = True
         super().connection_made(transport)
         self._expect_head()
 
     def data_received(self, data: bytes) -> None:
+        """Dispatch received bytes, or buffer them while a fast-path request is in progress."""
         if data and (self._held or self._call is not None):
-            # What comes before the response to one request is looked at after it.
+            # Pipelined requests are parsed after the current response has been sent.
             self._held += data
             if self._call is not None and self.transport is not None:
                 self.transport.pause_reading()
@@ -179,9 +191,9 @@ class Connection(web.RequestHandler, Guest):
             self._receive(data)
 
     def _receive(self, data: bytes, *, is_again: bool = False) -> None:
-        # The usual head comes in one packet, and costs no timer.
+        # Headers usually arrive in one packet and need no timer.
         if (
-            data  # aiohttp calls with nothing when it goes on reading
+            data  # aiohttp passes empty data when it resumes reading
             and self._is_between_requests
             and self._timer is None
             and END_OF_HEAD not in data
@@ -195,13 +207,13 @@ class Connection(web.RequestHandler, Guest):
         elif is_again:
             super().data_received(data)
         else:
-            # The task of this connection may be on its way back from the request before, whose response is there already.
+            # The connection task may still be finishing the previous request; retry in the next iteration.
             self._held = data
             self._loop.call_soon(self._receive_again)
 
     @property
     def _is_idle(self) -> bool:
-        """Whether the task of this connection waits for the next request, and can be left waiting."""
+        """Whether aiohttp's connection task is waiting for the next request and can be left asleep."""
         waiter = self._waiter
         return (
             waiter is not None
@@ -216,7 +228,7 @@ class Connection(web.RequestHandler, Guest):
             self._receive(data, is_again=True)
 
     def _receive_call(self, data: bytes, direct: Direct) -> None:
-        """Have the request parsed, and answer it here, or wake the task of this connection as aiohttp does."""
+        """Parse a request and serve it on the fast path if eligible, or else wake aiohttp's connection task."""
         waiter, self._waiter = self._waiter, None
         try:
             super().data_received(data)
@@ -228,7 +240,7 @@ class Connection(web.RequestHandler, Guest):
             if call is not None:
                 messages.clear()
                 parser.message_consumed()
-                # No call takes as long as that, so it is never taken for idle.
+                # No request outlasts the keep-alive timeout, so the connection is not closed as idle.
                 self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
                 self._head_came()
                 if isinstance(call, bytes):
@@ -243,7 +255,7 @@ class Connection(web.RequestHandler, Guest):
             waiter.set_result(None)
 
     def answer(self, response: bytes) -> None:
-        """The response to `_call`, which is over."""
+        """Send the response to the current fast-path request and resume reading."""
         self._call = None
         self._is_between_requests = True
         self._request_in_progress = False
@@ -252,7 +264,7 @@ class Connection(web.RequestHandler, Guest):
             return
         transport.write(response)
         if self._handler_waiter is not None and not self._handler_waiter.done():
-            self._handler_waiter.set_result(None)  # the node stops, and has waited for this
+            self._handler_waiter.set_result(None)  # shutdown is waiting for this response
         if self._close and not self._force_close:
             transport.close()
         elif self._held:
@@ -260,42 +272,52 @@ class Connection(web.RequestHandler, Guest):
             self._loop.call_soon(self._receive_again)
 
     def request_began(self) -> None:
+        """Cancel the header timeout when a request reaches its handler."""
         self._is_between_requests = False
         self._head_came()
 
     def request_ended(self, body: StreamReader) -> None:
+        """Record that the request handler has finished, remembering any body that is still arriving."""
         self._is_between_requests = True
         self._rest = None if body.is_eof() else body
 
     def pause_writing(self) -> None:
+        """Start the write timeout when the send buffer fills up."""
         super().pause_writing()
         self._await_reader()
 
     def resume_writing(self) -> None:
+        """Cancel the write timeout when the send buffer has drained."""
         super().resume_writing()
         if self._stuck is not None:
             self._stuck.cancel()
             self._stuck = None
 
     async def start(self) -> None:
+        """Serve requests until the connection closes, then limit the time for flushing unsent data."""
         await super().start()
         self._await_rest()
 
     def force_close(self) -> None:
+        """Close the connection, limiting the time for flushing unsent data."""
         self._await_rest()
         super().force_close()
 
     def _await_rest(self) -> None:
-        """A transport that is closed sends what it has first, for as long as it takes. One of TLS that was closed twice no longer
-        says how much that is."""
+        """Start the write timeout if the transport still has unsent data.
+
+        A closed transport flushes without a time limit. Call this before closing: a TLS transport that was closed twice
+        no longer reports its buffer size.
+        """
         if self.transport is not None and self.transport.get_write_buffer_size() > 0:
             self._await_reader()
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        """Abandon any fast-path request, cancel the timers and release the connection slot."""
         if self._call is not None:
             call, self._call = self._call, None
             call.lost()
-        super().connection_lost(exc)  # which closes it, and so may begin to wait for the reader
+        super().connection_lost(exc)  # may start the write timer, so cancel afterwards
         for timer in (self._timer, self._stuck):
             if timer is not None:
                 timer.cancel()
@@ -310,8 +332,11 @@ class Connection(web.RequestHandler, Guest):
             self._timer = None
 
     def _head_is_late(self, turns: int) -> None:
-        """Time 0: the process is paused, or busy, for longer than a head may take. Time 1: the timer is called before the socket is
-        read, in which the whole head has been for long."""
+        """Abort the connection unless the request headers are read within a few more event loop iterations.
+
+        Time 0: the process stalls for longer than the header timeout, while the headers arrive. Time 1: the timer fires
+        before the socket is read. Without the grace period, a prompt client would be disconnected.
+        """
         if turns > 0:
             self._timer = self._loop.call_soon(self._head_is_late, turns - 1)
         else:
@@ -330,7 +355,7 @@ class Connection(web.RequestHandler, Guest):
 
 
 class Listener:
-    """The sockets of a node for its callers. `make` gives the protocol of a connection that is let in."""
+    """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
 
     def __init__(
         self, doors: Doors, make: Callable[[], Guest], certificate: ServerCertificate | None
@@ -344,13 +369,14 @@ class Listener:
 
     @property
     def port(self) -> int:
+        """The TCP port that the listener is bound to."""
         port: int = self._sockets[0].getsockname()[1]
         return port
 
     async def open(self, host: str, port: int, backlog: int) -> None:
-        """Raises OSError."""
-        # For the addresses of a name, and for what is said of one that is in use. Accepting is done here: TLS that is begun on a
-        # transport, after it was counted, can find that what its caller sent first was read already.
+        """Bind to `host` and `port` and start accepting connections, raising `OSError` on failure."""
+        # asyncio only resolves and binds. Accepting here lets a connection be counted before TLS starts;
+        # upgrading an existing transport instead could lose handshake bytes that were already read.
         server = await asyncio.get_running_loop().create_server(
             asyncio.Protocol, host, port, start_serving=False
         )
@@ -362,7 +388,7 @@ class Listener:
             self._watch(each)
 
     def close(self) -> None:
-        """Accept no more connections, and end handshakes. Open connections continue. May be called again."""
+        """Stop accepting connections and cancel TLS handshakes, leaving established connections open; safe to call twice."""
         loop = asyncio.get_running_loop()
         self._is_closed = True
         while self._sockets:
@@ -370,7 +396,7 @@ class Listener:
             loop.remove_reader(listening)
             listening.close()
         for task in self._handshakes:
-            loop.call_soon(task.cancel)  # after it has begun, or nobody would have its socket
+            loop.call_soon(task.cancel)  # the task must start first, to own its socket
 
     def _watch(self, listening: socket.socket) -> None:
         if not self._is_closed:
@@ -382,7 +408,7 @@ class Listener:
             try:
                 raw, address = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionError):
-                return  # there is no more, or it went away while it waited
+                return  # the queue is empty, or the client has disconnected
             except OSError as error:
                 log.warning("cannot_accept", reason=error.strerror or str(error))
                 loop.remove_reader(listening)
@@ -412,7 +438,7 @@ class Listener:
                 await loop.connect_accepted_socket(
                     lambda: connection, raw, ssl=context, ssl_handshake_timeout=TLS_SECONDS_MAX
                 )
-        except OSError:  # TLS, a lost connection, or too slow: all of them are the caller's
+        except OSError:  # handshake failure, disconnect or timeout
             self._doors.ended(TLS_FAILED)
         finally:
             if not connection.was_made:
@@ -420,6 +446,6 @@ class Listener:
 
 
 def _reset(raw: socket.socket) -> None:
-    """End a connection without a word: closing it with nothing to linger for sends a reset."""
+    """Close a socket with a TCP reset by setting a linger time of zero."""
     with raw:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

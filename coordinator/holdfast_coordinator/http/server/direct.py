@@ -1,15 +1,12 @@
-"""Answers the calls of workers without a request object and a task for each.
+"""The HTTP fast path: serves common lock and session requests without an aiohttp request object or task.
 
-Rule: a caller cannot tell which way its request went. Only what is usual comes here: a POST that arrived whole, is right, and waits
-for no lock. Everything else goes the ordinary way (`app`, `changes`, `locks`) with its body untouched, and so does what has to be
-refused for what it says. Both ways use the same definitions (`holdfast.protocol.calls`). This one calls a third of the functions,
-and keeps a tenth of the memory while the node decides.
+Eligible requests are valid POSTs that arrived in one piece and set only `SUPPORTED_FIELDS`. All others take the general
+path (`routes`) with their body unread. Both paths use the definitions in `holdfast.protocol.calls`, and a differential
+test holds their responses and metrics equal. The fast path makes a third of the function calls and uses a tenth of the
+memory per pending request.
 
-    parsed -> `call_of` -> `DirectCall.begin` -> node ... apply ... -> `DirectCall.answer` -> response
-
-While the node is full (`NodePort.is_full`), an acquire that would be refused anyway is refused before its body is read. So the
-refusal may come before the problem that the request would otherwise get (a field that is not valid, a key that its caller has no
-right to). The credentials are checked, because each tenant has its share of the node.
+While the node is overloaded, an acquire is rejected before its body is validated, so a 503 may replace a 400 or 403.
+Credentials are still checked first, because each tenant has its own share of the node's capacity.
 """
 
 from __future__ import annotations
@@ -53,7 +50,7 @@ if TYPE_CHECKING:
 ACQUIRE: Final = f"{wire.API_PREFIX}/locks/acquire"
 _PATHS: Final = (ACQUIRE, *(wire.API_PREFIX + path for path in PATHS))
 HEADS_BEGIN: Final = tuple(f"POST {path} HTTP/1.1\r\n".encode() for path in _PATHS)
-"""Of the requests that may come here."""
+"""HTTP request lines of the requests that may take the fast path."""
 
 SUPPORTED_FIELDS: Final = frozenset(
     {
@@ -68,11 +65,11 @@ A request that sets any other field of its body type, such as `wait_ms` or a new
 """
 
 CLIENT_CLOSED_STATUS: Final = 499
-"""Nobody sees it: in the metrics it counts requests whose caller went away."""
+"""Status recorded in metrics when the client disconnects before the response; never sent."""
 
 
 class InProgress:
-    """How many requests of a node are in progress, whichever way they go."""
+    """The number of HTTP requests in progress on a node, and the maximum allowed."""
 
     def __init__(self, count_max: int) -> None:
         self.count = 0
@@ -80,18 +77,18 @@ class InProgress:
 
 
 class Answering(Protocol):
-    """The connection of a call."""
+    """The connection on which a fast-path request sends its response."""
 
     transport: asyncio.Transport | None
 
     def answer(self, response: bytes) -> None:
-        """Send the response to its call, which is over."""
+        """Send the encoded response that completes the current request."""
 
 
 class _Kind(NamedTuple):
     path: str
     name: str
-    """In `rights.CALLS`."""
+    """The method and path under which the route is listed in `ROUTE_ACCESS_RULES`."""
     definition: Definition
     decode: Callable[..., Any]
     unsupported_defaults: tuple[tuple[str, object], ...]
@@ -110,11 +107,11 @@ def _build_route(path: str) -> _Kind:
 
 
 _Told = tuple[str, int, bytes]
-"""The outcome as metrics name it, the status, and the response."""
+"""A finished request's outcome label for metrics, HTTP status and encoded response."""
 
 
 class _Patience(msgspec.Struct):
-    """What matters of the body of a refused acquire: nobody is asked to return after its own wait."""
+    """The `wait_ms` field of a rejected acquire request, which caps the suggested retry delay."""
 
     wait_ms: int | None = None
 
@@ -138,7 +135,7 @@ _REFUSAL: Final = msgspec.json.encode(
 
 
 class Direct:
-    """Of one node."""
+    """The selector and decoder of HTTP requests that can bypass aiohttp's handlers."""
 
     def __init__(
         self, calls: Calls, access: Access | None, rates: Rates, in_progress: InProgress
@@ -152,8 +149,13 @@ class Direct:
     def call_of(
         self, message: object, body: StreamReader, connection: Answering
     ) -> DirectCall | bytes | None:
-        """The call, which is to begin; or the whole response, if it is refused at once; or None: the request goes the ordinary way.
-        `message` is what aiohttp has parsed, which is not a request if it was unreadable."""
+        """Prepare a parsed HTTP request for the fast path, if the request is eligible.
+
+        `message` is the output of aiohttp's parser, which may be a parse error.
+
+        Returns:
+            A request to submit, an encoded 503 response if the node is overloaded, or None to use the general path.
+        """
         transport = connection.transport
         if (
             not isinstance(message, RawRequestMessage)
@@ -178,7 +180,7 @@ class Direct:
             if found is None:
                 return None
             identity = found
-        chunks = body._buffer  # `read_nowait` would take it from the ordinary way
+        chunks = body._buffer  # `read_nowait` would consume the general path's body
         if len(chunks) != 1 or len(chunks[0]) > self.calls.limits.body_bytes_max:
             return None
         node = self.calls.node
@@ -201,7 +203,7 @@ class Direct:
             if identity is not EVERYBODY:
                 authorize(identity, kind.name, keys)
         except Problem:
-            return None  # the ordinary way finds the same, and says so
+            return None  # the general path reports the same error
         wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
         return DirectCall(self, connection, kind, identity, operation, wants_msgpack=wants_msgpack)
 
@@ -209,7 +211,7 @@ class Direct:
         try:
             wait_ms = (_patience_of_msgpack if is_msgpack else _patience_of_json)(data).wait_ms
         except msgspec.MsgspecError:
-            wait_ms = None  # it will be told what is wrong with it when there is room
+            wait_ms = None  # an invalid body is reported once the node has capacity
         if wait_ms:
             after_ms = min(after_ms, wait_ms)
         metrics = self.calls.metrics
@@ -220,7 +222,7 @@ class Direct:
 
 
 class DirectCall(Submission):
-    """One call. `begin` it; then either the node answers it, or its connection is `lost`."""
+    """An HTTP request on the fast path, pending until the node delivers an outcome or the client disconnects."""
 
     __slots__ = (
         "_began",
@@ -256,6 +258,7 @@ class DirectCall(Submission):
         self._began = direct.calls.metrics.now()
 
     def begin(self) -> None:
+        """Submit the request's operation to the node."""
         self._direct.in_progress.count += 1
         try:
             self._direct.calls.node.submit_all((self,), self._identity.name or "")
@@ -267,22 +270,24 @@ class DirectCall(Submission):
 
     @property
     def taken(self) -> Outcome | Unknown | None:
+        """The outcome that the node has delivered for this request, or None while pending."""
         return self._outcome
 
     def answer(self, outcome: Outcome | Unknown) -> None:
+        """Send the operation's outcome to the client as an HTTP response."""
         self.is_answered = True
         self._outcome = outcome
         connection = self._connection
         if connection.transport is None or connection.transport.is_closing():
-            return  # `lost` is about to be called, and gives back what was granted
+            return  # `on_disconnect` follows and releases any grant
         try:
             told = self._told(outcome)
-        except Exception as error:  # noqa: BLE001 - a fault of ours is one answer, as in `begin`
+        except Exception as error:  # noqa: BLE001 - a bug must fail only this request
             told = self._failed(error)
         self._end(*told)
 
     def lost(self) -> None:
-        """The caller has disconnected."""
+        """Abandon the request because the client has disconnected."""
         self.is_answered = True
         self._count("cancelled", CLIENT_CLOSED_STATUS)
         self._direct.calls.node.abandon(self)
@@ -328,14 +333,14 @@ class DirectCall(Submission):
 
 
 def sent(status: int, headers: bytes, body: bytes) -> bytes:
-    """A response as it goes over the wire. `headers`: lines beside those that every response has."""
+    """Encode an HTTP/1.1 response, adding Content-Length, Date and Server to `headers`."""
     date = rfc822_formatted_time().encode()
     length = len(body)
     return _RESPONSE % (_STATUS_LINES[status], headers, length, date, body)
 
 
 def refusal(retry_after_ms: int) -> bytes:
-    """What `problem_responses.response` makes of the refusal of a full node, as it is sent."""
+    """Encode the 503 response of an overloaded node from a precomputed template."""
     problem = b"%b%d}" % (_REFUSAL, retry_after_ms)
     return (
         b"HTTP/1.1 503 Service Unavailable\r\n"

@@ -1,8 +1,8 @@
-"""A histogram of durations for Prometheus that costs little to update.
+"""A low-overhead Prometheus histogram of durations.
 
-Rule: an observation is one search among the bounds and two additions. prometheus_client's own histogram takes a lock for each
-observation and compares the bounds one by one. That takes four microseconds, for each entry that is applied and each that is
-synced. This one needs no lock, because it is read and updated on the event loop. It does not know what is measured.
+prometheus_client's histogram takes a lock and scans the buckets, which costs 4 microseconds for every applied or synced
+log entry. Here an observation is one binary search and two additions. No lock is needed because only the event loop
+uses the histogram.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Durations(Collector):
-    """One metric. `buckets`: upper bounds in seconds, rising."""
+    """A labelled Prometheus histogram whose `buckets` are ascending upper bounds in seconds."""
 
     def __init__(
         self, name: str, text: str, labels: tuple[str, ...], buckets: Sequence[float]
@@ -34,13 +34,14 @@ class Durations(Collector):
         self._series: dict[tuple[str, ...], Series] = {}
 
     def of(self, *values: str) -> Series:
-        """The series of these values of the labels, each of which has to be one of a few that are known in advance."""
+        """Return the time series for the given label values, which must come from a small fixed set."""
         series = self._series.get(values)
         if series is None:
             series = self._series[values] = Series(self._bounds)
         return series
 
     def collect(self) -> Iterator[Metric]:
+        """Yield the histogram with cumulative bucket counts for a Prometheus scrape."""
         family = HistogramMetricFamily(self._name, self._text, labels=self._labels)
         names = [*map(floatToGoString, self._bounds), "+Inf"]
         for values, series in self._series.items():
@@ -50,7 +51,7 @@ class Durations(Collector):
 
 
 class Series:
-    """What was observed under one set of labels: how often between two bounds, and how many seconds in all."""
+    """The bucket counts and total seconds of a histogram for one combination of labels."""
 
     __slots__ = ("_bounds", "counts", "seconds")
 
@@ -60,6 +61,6 @@ class Series:
         self.seconds = 0.0
 
     def observe(self, seconds: float, count: int = 1) -> None:
-        """`count`: so many took this long."""
+        """Record `count` observations that each took `seconds`."""
         self.counts[bisect_left(self._bounds, seconds)] += count
         self.seconds += seconds * count

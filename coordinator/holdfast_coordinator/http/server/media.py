@@ -1,4 +1,4 @@
-"""The encoding of a body, and of its response. Pure: header values in, a decision or `Problem` (415) out."""
+"""Content negotiation between JSON and msgpack for request and response bodies."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from holdfast.wire import Code
 
 
 def body_is_msgpack(header: str | None) -> bool:
-    """Whether a body with this Content-Type is msgpack. Without one it is JSON. Raises `Problem` (415) for anything else."""
+    """Return whether a Content-Type header selects msgpack rather than JSON, the default.
+
+    Raises:
+        Problem: The media type is unsupported (415).
+    """
     if header is None or header == wire.MEDIA_JSON:
         return False
     if header == wire.MEDIA_MSGPACK:
@@ -22,13 +26,13 @@ def body_is_msgpack(header: str | None) -> bool:
         return True
     raise Problem(
         Code.UNSUPPORTED_MEDIA_TYPE,
-        f"send Content-Type: {wire.MEDIA_JSON} in UTF-8 (curl: --json), or {wire.MEDIA_MSGPACK}",
+        f"unsupported media type; send Content-Type: {wire.MEDIA_JSON} in UTF-8 (curl: --json), or {wire.MEDIA_MSGPACK}",
         headers={"Accept-Post": f"{wire.MEDIA_JSON}, {wire.MEDIA_MSGPACK}"},
     )
 
 
 def wants_msgpack(accept: str | None) -> bool:
-    """Whether the answer is to be msgpack: only if the caller names it, and does not like JSON better (RFC 9110, 12.5.1)."""
+    """Return whether an Accept header lists msgpack and ranks it no lower than JSON (RFC 9110, 12.5.1)."""
     if accept is None or accept in ("*/*", wire.MEDIA_JSON) or "msgpack" not in accept:
         return False
     if accept == wire.MEDIA_MSGPACK:

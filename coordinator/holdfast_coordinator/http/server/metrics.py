@@ -1,8 +1,8 @@
-"""The Prometheus metrics of a node. Each node has a `Metrics` with a registry of its own, so that several live in one process.
+"""The Prometheus metrics of a node.
 
-Rule: the values of a label are known in advance. Keys, owners, sessions and paths as the caller wrote them are never labels:
-callers choose them, and could fill the memory of the monitoring system. Nor is the prefix or the owner of a quota, because
-everyone who reads metrics would see them. State that the node has anyway is read on request and not stored twice.
+Each node has its own registry, so several nodes can share a process. Label values come from fixed sets: client-chosen
+keys, owners, sessions and paths could exhaust the monitoring system's memory, and quota prefixes and owners would be
+exposed to every reader of the metrics. Node state is read at scrape time rather than copied.
 """
 
 from __future__ import annotations
@@ -37,36 +37,37 @@ _DISK_BUCKETS: Final = (
 _APPLY_BUCKETS: Final = (
     0.00001, 0.00002, 0.00005, 0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.1,
 )  # fmt: skip
-# A state of a few thousand locks takes a part of a second, one of a million about a minute; a process is given up after ten.
+# A snapshot takes under a second for thousands of locks, a minute for a million, and times out after ten minutes.
 _SNAPSHOT_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 60, 120, 300, 600)
 
 QUOTA: Final = "quota."
-"""What the name of a limit begins with that is a tenant's; behind a colon follow the prefix or the owner."""
+"""Prefix of the limit names that denote tenant quotas, as in `quota.<kind>:<tenant>`."""
 
 _LIMITS_OF_CONNECTIONS: Final = frozenset({"connections_max", "connections_per_peer_max"})
-"""Their callers get no response that could name the limit."""
+"""Limits that drop a connection without a response, and so are counted separately from rejected requests."""
 
 _RENEW: Final = f"{wire.API_PREFIX}/sessions/renew"
 
 METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"})
-"""Any other method is counted as `other`: a caller can invent as many as it likes."""
+"""HTTP methods that get their own metric label; all others are labelled `other` to bound cardinality."""
 
 
 class Metrics:
-    """The counters that the code increases. Made before the node, so that the engine can be given `observe_fsync`.
+    """The Prometheus counters, gauges and histograms of one node.
 
-    `now` measures durations, in seconds. Not the event loop's clock: uvloop's goes in steps of a millisecond.
+    Created before the node, so that the Raft engine can be given `observe_fsync`. `now` returns seconds for measuring
+    durations; the event loop's clock is unsuitable because uvloop's resolution is one millisecond.
     """
 
     def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
         self.now = now
         self.quota_labels: Mapping[str, str] = {}
-        """To the name of each quota (`Quota.name`) what is said of it here."""
+        """The metric label for each quota name."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         self._requests = self._durations(
             "holdfast_http_request_duration_seconds",
-            "From the head of a request to the end of its answer's making.",
+            "Time from receiving a request's headers until its response is ready.",
             ("route", "method", "status"),
             _REQUEST_BUCKETS,
         )
@@ -78,38 +79,36 @@ class Metrics:
         )
         self._rejected = Counter(
             "holdfast_rejected_total",
-            "Requests that were refused, by the code of the answer.",
+            "Rejected requests, by error code.",
             ("reason",),
             registry=self.registry,
         )
-        # Each from the start: Prometheus sees no increase in a series that begins with its first refusal.
+        # Create every series at zero, or Prometheus would miss the first increase.
         self._rejected_by = {code.value: self._rejected.labels(code.value) for code in wire.Code}
         self._limits_reached = Counter(
             "holdfast_limit_reached_total",
-            "Requests that were refused for a limit, by its name; a quota appears under its own name or its number.",
+            "Requests rejected by a limit, by limit name; quotas are labelled by name or number.",
             ("limit",),
             registry=self.registry,
         )
-        self._watchers = Gauge(
-            "holdfast_watchers", "Streams of events that are open.", registry=self.registry
-        )
+        self._watchers = Gauge("holdfast_watchers", "Open event watches.", registry=self.registry)
         self._streams = Gauge(
-            "holdfast_streams", "Connections of clients that carry calls.", registry=self.registry
+            "holdfast_streams", "Open WebSocket connections.", registry=self.registry
         )
         self._watches_ended = Counter(
             "holdfast_watches_ended_total",
-            "Streams of events that this node ended, by why.",
+            "Event watches terminated by this node, by reason.",
             ("reason",),
             registry=self.registry,
         )
         self._connections = Gauge(
             "holdfast_http_connections",
-            "Connections of callers, those that are still in their TLS handshake included.",
+            "Open client connections, including those in the TLS handshake.",
             registry=self.registry,
         )
         self._connections_ended = Counter(
             "holdfast_http_connections_ended_total",
-            "Connections of callers that this node ended, by the limit that was reached or what else was wrong.",
+            "Client connections rejected or aborted by this node, by reason.",
             ("reason",),
             registry=self.registry,
         )
@@ -121,17 +120,17 @@ class Metrics:
         )
         apply = self._durations(
             "holdfast_apply_duration_seconds",
-            "How long the machine took to apply one log entry.",
+            "Time to apply one log entry to the lock table.",
             (),
             _APPLY_BUCKETS,
         )
         snapshot = self._durations(
             "holdfast_snapshot_duration_seconds",
-            "How long a snapshot took, from the decision to the journal cut to it. Another process does the work.",
+            "Time to write a snapshot in a separate process and truncate the journal.",
             (),
             _SNAPSHOT_BUCKETS,
         )
-        # Each takes seconds. Attributes rather than methods: they are called for every grant or entry.
+        # Bound methods save a call for every grant or log entry. Their argument is in seconds.
         self.observe_granted = self._acquires.of("granted").observe
         self.observe_fsync = fsync.of().observe
         self.observe_apply = apply.of().observe
@@ -145,38 +144,43 @@ class Metrics:
         return durations
 
     def watch(self, node: NodePort) -> None:
-        """From now on a scrape also tells this node's state. Once for each node."""
+        """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeCollector(node))
 
     def watch_connections(self, count: Callable[[], int]) -> None:
-        """How many connections there are, as of the moment of asking."""
+        """Set the callback that reports the number of open client connections."""
         self._connections.set_function(count)
 
     def count_connection_ended(self, reason: str) -> None:
+        """Count a client connection that the node rejected or aborted."""
         self._connections_ended.labels(reason).inc()
         if reason in _LIMITS_OF_CONNECTIONS:
             self._limits_reached.labels(reason).inc()
 
     def watch_watchers(self, count: Callable[[], int]) -> None:
+        """Set the callback that reports the number of event watchers."""
         self._watchers.set_function(count)
 
     def watch_streams(self, count: Callable[[], int]) -> None:
+        """Set the callback that reports the number of open WebSocket streams."""
         self._streams.set_function(count)
 
     def observe_request(self, route: str, method: str, status: int, seconds: float) -> None:
+        """Record the duration and status of an HTTP request."""
         known = method if method in METHODS else "other"
         self._requests.of(route, known, str(status)).observe(seconds)
 
     def observe_renewal(self, seconds: float, status: int = 200) -> None:
-        """One that came over a stream. It counts as a request, so that one query finds slow renewals of all clients."""
+        """Record a lease renewal made over a WebSocket as an HTTP request, so that one metric covers all renewals."""
         self.observe_request(_RENEW, "POST", status, seconds)
 
     def observe_acquire(self, outcome: str, seconds: float) -> None:
-        """`outcome`: `granted`, or the code of the refusal."""
+        """Record the duration of a lock acquire under its outcome: `granted` or an error code."""
         self._acquires.of(outcome).observe(seconds)
 
     def count_rejected(self, reason: str, limit: str | None = None) -> None:
-        self._rejected_by[reason].inc()  # looking it up in `_rejected` costs more than counting
+        """Count a rejected request by error code and, if given, by the limit that was reached."""
+        self._rejected_by[reason].inc()  # cached: a label lookup costs more than the count
         if limit is not None:
             self._limits_reached.labels(self._label_of(limit)).inc()
 
@@ -187,16 +191,17 @@ class Metrics:
         return f"{kind}:{self.quota_labels.get(tenant, 'unknown')}"
 
     def count_watch_ended(self, reason: str) -> None:
+        """Count an event watch that the node terminated."""
         self._watches_ended.labels(reason).inc()
 
     def render(self, accept: str) -> tuple[bytes, str]:
-        """The exposition in the format that the scraper likes best, and its content type."""
+        """Return the encoded metrics and their content type, in the format that the Accept header prefers."""
         encoder, content_type = choose_encoder(accept)
         return encoder(self.registry), content_type
 
 
 class _NodeCollector(Collector):
-    """Reads the node at the moment of the scrape."""
+    """A Prometheus collector that reads the node's state at scrape time."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
@@ -207,7 +212,11 @@ class _NodeCollector(Collector):
         report = self._node.report()
         counts = self._node.machine.counts()
         event_log = self._node.machine.event_log
-        build = GaugeMetricFamily("holdfast_build_info", "Always 1.", labels=("version",))
+        build = GaugeMetricFamily(
+            "holdfast_build_info",
+            "Always 1; the label gives the Holdfast version.",
+            labels=("version",),
+        )
         build.add_metric((__version__,), 1)
         yield build
         gauges = (
@@ -223,11 +232,11 @@ class _NodeCollector(Collector):
                 "Entries that are committed and not yet applied here.",
                 max(0, status.commit_index - status.applied_index),
             ),
-            ("ready", "1 while this node takes callers.", int(self._node.is_ready)),
-            ("locks_held", "Holds.", counts.holds),
-            ("waiters", "Acquires that wait.", counts.waiters),
+            ("ready", "1 while this node is ready to serve clients.", int(self._node.is_ready)),
+            ("locks_held", "Current lock holds.", counts.holds),
+            ("waiters", "Acquire requests waiting for a lock.", counts.waiters),
             ("sessions", "Sessions that are alive.", counts.sessions),
-            ("token_last", "The token of the last grant.", counts.last_token),
+            ("token_last", "Most recently issued fencing token.", counts.last_token),
             (
                 "log_entries",
                 "Entries of the log on disk, those in a snapshot included.",
@@ -238,7 +247,7 @@ class _NodeCollector(Collector):
                 "Bytes of the journal's files, reserved space included.",
                 storage.journal_bytes,
             ),
-            ("journal_segments", "Files of the journal.", storage.journal_segments),
+            ("journal_segments", "Number of journal segment files.", storage.journal_segments),
             (
                 "snapshot_index",
                 "The last log entry in the newest snapshot; 0: none.",
@@ -253,7 +262,7 @@ class _NodeCollector(Collector):
             ),
             (
                 "trail_first_revision",
-                "Of the oldest record that is kept.",
+                "Revision of the oldest retained record of the event log.",
                 event_log.first_revision,
             ),
             (
@@ -261,11 +270,11 @@ class _NodeCollector(Collector):
                 "Other nodes that this one is connected with.",
                 sum(peer.connected for peer in report.peers),
             ),
-            ("raft_peers", "Other nodes of the configuration.", len(report.peers)),
+            ("raft_peers", "Cluster members other than this node.", len(report.peers)),
             ("format_level", "The format level of the log, as applied here.", report.format_level),
             (
                 "format_level_max",
-                "The highest format level that this node knows, or is held at.",
+                "Highest log format level that this node supports or is pinned to.",
                 report.format_level_max,
             ),
         )
@@ -275,22 +284,22 @@ class _NodeCollector(Collector):
         closed_by = {"delay": counts.delayed, "in_doubt": counts.in_doubt, "done": counts.done}
         closed = GaugeMetricFamily(
             "holdfast_closed_keys",
-            "Free keys that are not granted, by reason.",
+            "Unheld keys that cannot be acquired, by reason.",
             labels=("by",),
         )
         for by, count in closed_by.items():
             closed.add_metric((by,), count)
         yield closed
         counters = (
-            ("raft_leader_changes", "Leaders seen to come.", status.leader_changes),
-            ("grants", "Grants, as the log tells it.", counts.grants_total),
+            ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
+            ("grants", "Locks granted by the cluster.", counts.grants_total),
             ("lease_expired", "Holds that ended by expiry.", counts.expired_total),
-            ("releases", "Holds that ended by their holder's will.", counts.releases_total),
+            ("releases", "Locks released by their holders.", counts.releases_total),
             ("sessions_expired", "Sessions that were not renewed.", counts.sessions_expired_total),
             ("wait_timeouts", "Waits that ended without a grant.", counts.wait_timeouts_total),
             (
                 "loop_stalls",
-                "How often the node's loop was held up for half an election time.",
+                "Event loop stalls of at least half an election timeout.",
                 report.vitals.stalls,
             ),
             ("snapshots_sent", "Snapshots that brought a peer up to date.", storage.snapshots_sent),
@@ -299,14 +308,14 @@ class _NodeCollector(Collector):
                 "Snapshots of a leader that were installed here.",
                 storage.snapshots_installed,
             ),
-            ("forced", "Holds that an operator ended.", counts.forced_total),
-            ("deadlocks", "Requests that would have closed a circle.", counts.deadlocks_total),
+            ("forced", "Locks force-released by an operator.", counts.forced_total),
+            ("deadlocks", "Acquires rejected to prevent a deadlock.", counts.deadlocks_total),
         )
         for name, text, value in counters:
             yield CounterMetricFamily(f"holdfast_{name}", text, value=value)
         frames = CounterMetricFamily(
             "holdfast_raft_frames_rejected",
-            "Frames of peers that were refused.",
+            "Rejected frames from other nodes, by reason.",
             labels=("reason",),
         )
         for reason, count in sorted(status.rejected.items()):
@@ -321,19 +330,22 @@ class _NodeCollector(Collector):
 
 
 def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
-    """A disconnected node still names the last leader that it knows, until there is another."""
+    """Return whether this node is the leader or is connected to the leader.
+
+    `status.leader` is not enough, because a partitioned node keeps reporting the last leader that it knew.
+    """
     near = {status.node, *(peer.name for peer in report.peers if peer.connected)}
     return status.leader in near
 
 
 def _vitals(vitals: Vitals) -> Iterator[Metric]:
-    """What cannot be told is left out."""
+    """Yield gauges for free disk space and certificate expiry, omitting unknown values."""
     if vitals.disk_free_bytes is not None:
-        text = "Bytes that are free where the node's data is."
+        text = "Free bytes on the file system of the data directory."
         yield GaugeMetricFamily("holdfast_disk_free_bytes", text, value=vitals.disk_free_bytes)
     ends = GaugeMetricFamily(
         "holdfast_certificate_not_after_seconds",
-        "When a certificate ends, in seconds since 1970, by the setting that names it.",
+        "Certificate expiry in Unix seconds, by configuration setting.",
         labels=("use",),
     )
     for certificate in vitals.certificates:

@@ -1,7 +1,7 @@
-"""What a port that speaks TLS answers to plain HTTP: that its address begins with https.
+"""Rejection of plain HTTP requests on a TLS port, with a hint to use https.
 
-Rule: only the first bytes of a connection are looked at, and they stay in its socket for TLS. Without this answer a caller learns
-nothing but that it was disconnected, and tries again until its time is over.
+Without the hint, a client would see only a disconnect and retry until its deadline. The first bytes are peeked at, so
+they remain in the socket for the TLS handshake.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ if TYPE_CHECKING:
     from asyncio import Future
 
 HEAD_BYTES_MAX: Final = 64 * 1024
-"""Read before the connection is closed. What stayed in the socket would make that a reset, which can overtake the answer."""
+"""Request bytes discarded before closing, because unread data causes a TCP reset that can overtake the response."""
 
 
 async def was_turned_away(raw: socket.socket, seconds: float) -> bool:
-    """Whether this connection speaks plain HTTP; then it was answered and closed. Raises OSError, also if nothing comes in
-    `seconds`, and closes it then."""
+    """Send an error and close the socket if the client speaks plain HTTP, and return whether that happened.
+
+    Raises:
+        OSError: The socket failed or stayed silent for `seconds`. The socket has been closed.
+    """
     try:
         first = await _first_bytes(raw, seconds)
     except BaseException:
@@ -34,7 +37,7 @@ async def was_turned_away(raw: socket.socket, seconds: float) -> bool:
         raise
     if not looks_like_http(first):
         return False
-    with raw, contextlib.suppress(OSError):  # it may be gone already
+    with raw, contextlib.suppress(OSError):  # the client may have disconnected
         raw.recv(HEAD_BYTES_MAX)
         raw.send(_answer())
     return True
@@ -58,6 +61,6 @@ def _tell(there: Future[None]) -> None:
 
 
 def _answer() -> bytes:
-    problem = bad_request("address", "begins with http, and this port speaks TLS; write https://")
+    problem = bad_request("address", "uses plain HTTP, but this port speaks TLS; write https://")
     headers = f"Content-Type: {wire.MEDIA_PROBLEM}\r\nConnection: close\r\n"
     return sent(problem.status, headers.encode(), problem_responses.body_of(problem))

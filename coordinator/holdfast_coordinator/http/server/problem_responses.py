@@ -1,6 +1,6 @@
-"""Problems as HTTP responses, and the problems that only HTTP and the operator's calls have.
+"""Conversion of errors into `application/problem+json` HTTP responses.
 
-Rule: always JSON, also for callers that use msgpack, because proxies and people have to read it.
+Error bodies are JSON even for msgpack clients, so that proxies and people can read them.
 """
 
 from __future__ import annotations
@@ -29,19 +29,21 @@ _encode = msgspec.json.Encoder().encode
 
 
 def response(problem: Problem) -> web.Response:
+    """Build the HTTP error response for `problem`."""
     return web.Response(body=body_of(problem), status=problem.status, headers=headers_of(problem))
 
 
 def body_of(problem: Problem) -> bytes:
+    """Encode `problem` as a JSON response body."""
     return _encode(problem.body())
 
 
 def headers_of(problem: Problem) -> dict[str, str]:
-    """Beside those that every response has."""
+    """Build the HTTP headers of an error response, including Retry-After where applicable."""
     retry_after_ms = problem.retry_after_ms
     headers = {"Content-Type": wire.MEDIA_PROBLEM, "Cache-Control": "no-store"}
     if retry_after_ms is not None:
-        # The header knows whole seconds only; the member is the precise one.
+        # Retry-After is in whole seconds; the body has the exact delay.
         headers["Retry-After"] = str(-(-retry_after_ms // 1000))
     if problem.headers is not None:
         headers.update(problem.headers)
@@ -50,7 +52,7 @@ def headers_of(problem: Problem) -> dict[str, str]:
 
 @contextlib.contextmanager
 def translate_admin_refusal() -> Iterator[None]:
-    """What an operator asked for and did not get."""
+    """Re-raise the node's refusal of an administrative request as an API error."""
     codes = {
         "no_leader": Code.NO_LEADER,
         "conflict": Code.CONFLICT,
@@ -63,17 +65,21 @@ def translate_admin_refusal() -> Iterator[None]:
 
 
 def of_http_exception(error: web.HTTPException) -> Problem:
-    """What aiohttp itself refuses: no such path, wrong method, too large a body."""
+    """Convert an aiohttp exception, such as an unknown path or an oversized body, to an API error."""
     if error.status == 405:
         allow = error.headers.get("Allow", "")
         return Problem(
-            Code.METHOD_NOT_ALLOWED, f"this path takes {allow}", headers={"Allow": allow}
+            Code.METHOD_NOT_ALLOWED,
+            f"HTTP method not allowed for this path; use {allow}",
+            headers={"Allow": allow},
         )
     if error.status == 404:
-        return Problem(Code.NOT_FOUND, "no such path; the calls are listed at /v1/openapi.yaml")
+        return Problem(Code.NOT_FOUND, "no such path; the endpoints are listed at /v1/openapi.yaml")
     if error.status == 413:
         return Problem(
-            Code.TOO_LARGE, "the body is larger than this node accepts", limit="body_bytes_max"
+            Code.TOO_LARGE,
+            "the request body exceeds this node's size limit (body_bytes_max); send a smaller body",
+            limit="body_bytes_max",
         )
     if 400 <= error.status < 500:
         return Problem(Code.BAD_REQUEST, error.reason or "the request is not valid")
@@ -81,8 +87,10 @@ def of_http_exception(error: web.HTTPException) -> Problem:
 
 
 def of_unreadable_head(error: BaseException | None, limits: HttpLimits) -> Problem:
-    """What the parser could not read, or would not because it is beyond a limit. Nothing of its message is repeated: it quotes the
-    line, and that may hold a key or a credential."""
+    """Convert a failure to parse the request line or headers to an API error.
+
+    The parser's message is withheld because it quotes the request, which may contain a key or a credential.
+    """
     if isinstance(error, LineTooLong):
         name, bound = "header_bytes_max", f"{limits.header_bytes_max} bytes in one line"
     elif "too many headers" in str(error).lower():
@@ -90,19 +98,22 @@ def of_unreadable_head(error: BaseException | None, limits: HttpLimits) -> Probl
     else:
         return Problem(Code.BAD_REQUEST, "this is not a valid HTTP/1.1 request")
     return Problem(
-        Code.BAD_REQUEST, f"the head of the request has more than {bound} ({name})", limit=name
+        Code.BAD_REQUEST,
+        f"the request headers have more than {bound} ({name}); send fewer or shorter headers",
+        limit=name,
     )
 
 
 def internal() -> Problem:
-    """Says nothing of what went wrong: that is in the log, and is nobody else's business."""
+    """Build a generic 500 error that reveals no details of the failure."""
     return Problem(
         Code.INTERNAL,
-        "an unexpected fault, logged by this node; whether the request took effect is unknown",
+        "internal server error; whether the request took effect is unknown; see this node's log",
     )
 
 
 def log_fault(error: BaseException | None, **where: Any) -> None:
-    # An exception's text may quote what the caller sent; its type and the lines that it passed do not.
+    """Log the type and traceback of an unexpected exception, omitting its message, which may quote request data."""
+
     lines = traceback.format_tb(error.__traceback__) if error is not None else []
     _log.error("request_failed", error=type(error).__name__, traceback="".join(lines), **where)

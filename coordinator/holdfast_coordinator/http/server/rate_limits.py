@@ -1,8 +1,8 @@
-"""Limits how often a tenant may call: a token bucket for each quota with a rate, on this node alone.
+"""Per-tenant rate limits on lock acquires, implemented as token buckets on each node.
 
-Rule: checked before the lock table, so that a flood costs the cluster nothing; a refusal takes nothing from any bucket. Each node
-counts for itself, so a tenant that spreads its calls over three nodes gets three times the rate. The lock table enforces the
-exact limits. The clock (seconds, monotonic) is a port. Keys and owners are compared and not stored.
+Rates are checked before an operation is replicated, so a flood does not load the cluster. A rejected request consumes
+no tokens. Nodes count independently: a tenant that spreads its requests over three nodes gets three times the rate. The
+lock table enforces the exact quotas.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config import Rate
 
 BURST_SECONDS: Final = 1.0
-"""A bucket holds what comes in within a second, and at least one: workers start together, and a second is soon made up for."""
+"""Token bucket capacity in seconds of the configured rate, which lets workers start simultaneously."""
 
 
 class Rates:
-    """The buckets of one node; false if there are none."""
+    """The token buckets that limit acquires on one node; falsy if no rate is configured."""
 
     def __init__(self, rates: Sequence[Rate], now: Callable[[], float]) -> None:
         started = now()
@@ -36,7 +36,11 @@ class Rates:
         return bool(self._buckets)
 
     def ask(self, keys: tuple[str, ...], owner: str | None) -> None:
-        """Take one from every bucket that an acquire of these keys by this owner counts for. Raises `Problem` (429)."""
+        """Take one token from every bucket that matches the acquire's keys or owner.
+
+        Raises:
+            Problem: A matching bucket is empty (429).
+        """
         now = self._now()
         concerned = [bucket for bucket in self._buckets if bucket.counts(keys, owner)]
         for bucket in concerned:
@@ -45,7 +49,7 @@ class Rates:
                 rate = bucket.rate
                 raise Problem(
                     Code.LIMIT_REACHED,
-                    f"this node takes {rate.acquires_per_second} acquires a second of this tenant; this one was not passed on",
+                    f"tenant rate limit of {rate.acquires_per_second} acquires per second exceeded on this node; retry later",
                     limit=f"quota.acquires_per_second:{rate.name}",
                     retry_after_ms=math.ceil(missing_seconds * 1000),
                 )
@@ -54,7 +58,7 @@ class Rates:
 
 
 def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
-    """Ask them for an acquire that the machine has not seen: a repeat, and the continuation of a wait, were let in before."""
+    """Apply the rate limits to an acquire, exempting retries and continued waits of a known request."""
     if not rates:
         return
     request_id = operation.request_id
@@ -67,7 +71,7 @@ def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
 
 
 def numbered(quotas: Iterable[Quota], rates: Iterable[Rate]) -> dict[str, str]:
-    """A number for each tenant, from 1, for those who may not know its prefix or its owner."""
+    """Number the tenants from 1, for metric labels that reveal neither key prefixes nor owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
 
@@ -86,9 +90,9 @@ class _Bucket:
         return any(key.startswith(prefix) for key in keys)
 
     def fill(self, now: float) -> float:
-        """Let in what has come since the last time; the seconds until there is one, 0 if there is."""
+        """Refill the token bucket and return the seconds until a token is available, or 0."""
         per_second = self.rate.acquires_per_second
         self.level = min(self._capacity, self.level + (now - self._filled_at) * per_second)
         self._filled_at = now
-        # A billionth less than one is one: the sum of many small steps.
+        # Tolerate floating-point error accumulated over many small refills.
         return 0.0 if self.level >= 1 - 1e-9 else (1 - self.level) / per_second

@@ -1,8 +1,7 @@
-"""Work that takes milliseconds, divided among the turns of the event loop, because a blocked node misses heartbeats.
+"""Time slicing of CPU-heavy requests, so that they cannot block the event loop and delay Raft heartbeats.
 
-Rule: pieces of such work (a part of a listing, a large frame, a block of the history) run one after the other, in the order of
-the requests, and only so much in one turn. A request for another piece goes to the end of the queue. The caller decides how long
-a piece is; this module only measures it.
+Slices, such as part of a listing or a large frame, run in FIFO order within a time budget per loop iteration. A request
+that needs another slice rejoins the end of the queue. Callers choose the size of a slice and report its duration.
 """
 
 from __future__ import annotations
@@ -12,11 +11,14 @@ from collections import deque
 from typing import Final
 
 SECONDS_PER_TURN: Final = 0.004
-"""Of such work. One piece may go beyond it, and takes its time from no other turn."""
+"""Time budget for heavy work per event loop iteration; an overrun is not charged to later iterations."""
 
 
 class Turns:
-    """`await next()`, do a piece without awaiting, and say with `spend` how long it took."""
+    """A FIFO scheduler that limits CPU-heavy work per event loop iteration.
+
+    Await `wait_for_slice`, do the work without awaiting, then call `charge_time`.
+    """
 
     def __init__(self) -> None:
         self._left = SECONDS_PER_TURN
@@ -24,7 +26,7 @@ class Turns:
         self._is_renewed_soon = False
 
     async def next(self) -> None:
-        """Returns when a piece may be done now."""
+        """Wait until the caller may run its next slice of heavy work."""
         if self._left > 0 and not self._waiting:
             return
         woken = asyncio.get_running_loop().create_future()
@@ -34,10 +36,11 @@ class Turns:
             await woken
         except asyncio.CancelledError:
             if woken.done() and not woken.cancelled():
-                self._wake_one()  # its turn came when its caller went
+                self._wake_one()  # pass on the slice of the cancelled request
             raise
 
     def spend(self, seconds: float) -> None:
+        """Deduct `seconds` from the time budget of the current event loop iteration."""
         self._left -= seconds
         self._renew_soon()
 
@@ -47,7 +50,7 @@ class Turns:
             asyncio.get_running_loop().call_soon(self._renew)
 
     def _renew(self) -> None:
-        """A new turn of the loop."""
+        """Restore the time budget for a new event loop iteration and wake the next waiter."""
         self._is_renewed_soon = False
         self._left = SECONDS_PER_TURN
         self._wake_one()

@@ -1,16 +1,14 @@
-"""One connection of the stream: a client's operations, many to a frame, and everything that the node has to say to it.
+"""The server side of one WebSocket connection that carries batches of lock operations.
 
-    frame -> decode -> [check each entry] -> node.submit_all -> ... apply ... -> answers of one apply -> frame
+    frame -> decode -> validate each entry -> submit to the node -> batched responses -> frame
 
-Rule: nothing here is done for each operation that can be done for a frame. There is no task, no future and no timer for an
-operation; an entry is checked in one place (`Connection._submission_of`), and answers are gathered for the turn of the loop in
-which they come. Both directions are bounded: a client by its window (`stream_wire`), a node by what it lets stand in the buffer of
-a connection, behind which it reads no more, and cuts it off if nothing is taken.
+Work is done per frame where possible: an operation has no task, future or timer, and responses are batched per event
+loop iteration. A window (`stream_wire`) bounds the client's pending operations. If the send buffer fills up, the node
+stops reading and eventually disconnects the client.
 
-A connection that ends means nothing for what was asked on it: each operation has a name of its own (a request id, a token, a
-session), its outcome is unknown to the client until it asks again under that name, here or at another node. A waiter keeps its
-place for `RESUME_SECONDS`, so that a client whose connection broke stands where it stood; if nobody has come for it by then, its
-client is taken for dead, as a plain call's is at once.
+A disconnect does not cancel operations. The client learns their outcomes by retrying on any node with the same request
+id, token or session. A waiter keeps its queue position for `RECONNECT_GRACE_SECONDS` and is then withdrawn, whereas a
+plain HTTP waiter is withdrawn at once.
 """
 
 from __future__ import annotations
@@ -53,35 +51,38 @@ SMALL_FRAME_BYTES: Final = 4 * 1024
 """Largest frame that is processed without waiting for a time slice: about 50 operations, or 0.3 ms."""
 
 RESUME_SECONDS: Final = 2.0
-"""Longer than a client takes to connect to another node and ask again, shorter than anybody's lease is likely to be."""
+"""Time for which a disconnected client's waiters keep their queue positions: longer than a failover, shorter than a lease."""
 
 UNSENT_HIGH_BYTES: Final = 256 * 1024
-"""Answers that a client has not taken; above it no more is read from it."""
+"""Send buffer size above which the node stops reading from the client."""
 
 UNSENT_MAX_BYTES: Final = 4 * 1024 * 1024
-"""Above it the connection is cut off: the answers to a whole window of ordinary operations are a quarter of this."""
+"""Send buffer size above which the connection is aborted: four times the typical responses to a full window."""
 
 SILENCE_SECONDS: Final = 30.0
-"""A connection without a word for so long is pinged, and given up after half as long again."""
+"""Idle time before the client is pinged; the connection closes if no pong arrives within half this time."""
 
 SESSIONS_TOLD_MAX: Final = 1_024
-"""Sessions of one connection whose end is told on it. A client has one, and one for each bounded hold."""
+"""Maximum sessions per connection for which the node pushes loss notifications.
+
+A client uses one session, plus one for each time-bounded hold.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What the connections of one node have in common."""
+    """The state shared by all WebSocket connections of a node."""
 
     calls: Calls
     rates: Rates
     watchers: Watchers
     patience: Patience
     answering: set[Connection] = field(default_factory=set)
-    """Those that have something to say, which leaves with the end of this turn of the loop, or of this entry."""
+    """Connections with queued responses, flushed after the current log entry or event loop iteration."""
 
 
 class _Call(Submission):
-    """One operation of a connection. It is the submission itself, so that there is one object for each operation and no future."""
+    """A pending operation from a WebSocket client, which receives its outcome by callback instead of a future."""
 
     __slots__ = ("began", "connection", "is_answered", "number", "outcome")
 
@@ -89,7 +90,7 @@ class _Call(Submission):
     connection: Connection
     number: int
     outcome: Outcome | Unknown
-    """Once it is answered, if that is a success."""
+    """The operation's result, set only on success."""
 
     def answer(self, outcome: Outcome | Unknown) -> None:
         self.is_answered = True
@@ -107,14 +108,14 @@ _new_call: Final = object.__new__
 
 
 class _Told(NamedTuple):
-    """Of one session: its id in the lock table, and the forced holds of which the caller has been told."""
+    """A session's id in the lock table, and the force-released tokens already reported to its client."""
 
     session: str
     forced: frozenset[int] = frozenset()
 
 
 class Connection:
-    """`run` it; then `end` it."""
+    """The server side of one client's WebSocket; call `run`, and then `on_closed`."""
 
     def __init__(self, shared: Shared, socket: web.WebSocketResponse, request: web.Request) -> None:
         self._shared = shared
@@ -127,7 +128,7 @@ class Connection:
         self._has_rates = bool(shared.rates)
         self._open: set[_Call] = set()
         self._answers: list[Any] = []
-        """Entries of the next frame; behind them come those of `succeeded`."""
+        """Entries for the next outgoing frame, sent ahead of the responses for `succeeded`."""
         self.succeeded: list[_Call] = []
         self._is_ended = False
         self._identity = identity_of(request)
@@ -135,15 +136,15 @@ class Connection:
         self._may_all = all(
             may_always(self._identity, call) for call in frames.ENTRY_ROUTES.values()
         )
-        """Every operation of a frame, for every key: then no entry has to be asked about."""
+        """Whether the client may run every operation on every key, so that entries need no authorization."""
         self._watches: dict[int, tuple[Watch, asyncio.Task[None]]] = {}
         self._draining: asyncio.Task[None] | None = None
-        """Ends when the connection takes more, or is over. One for whoever waits for that; nobody cancels it."""
+        """The shared, never cancelled task that finishes when the send buffer drains or the connection closes."""
         self._sessions: dict[str, _Told] = {}
-        """Sessions that were used here, by what the caller calls them."""
+        """Sessions used on this connection, keyed by the client's session id."""
 
     async def run(self) -> None:
-        """Take frames until the connection ends."""
+        """Send the greeting, then process incoming frames until the connection closes."""
         heartbeat_seconds = self._shared.patience.heartbeat_seconds
         self.say(frames.hello(self._shared.calls.node.status().node, heartbeat_seconds))
         self.tell_nodes()
@@ -160,7 +161,10 @@ class Connection:
                 if not is_taken:
                     return
             elif message.type is WSMsgType.TEXT:
-                await socket.close(code=stream_wire.CLOSE_PROTOCOL, message=b"frames are binary")
+                await socket.close(
+                    code=stream_wire.CLOSE_PROTOCOL,
+                    message=b"text frames are not supported; send binary frames",
+                )
                 return
             else:
                 return
@@ -168,7 +172,7 @@ class Connection:
                 return
 
     async def taken(self) -> bool:
-        """Whether the client took, in time, what is on its way to it; else it is cut off. Meanwhile nothing is read from it."""
+        """Wait for room in the send buffer, or abort the connection and return False on timeout."""
         if not self._request.protocol.writing_paused or await self._drained():
             return True
         self._transport.abort()
@@ -177,8 +181,8 @@ class Connection:
     async def _drained(self) -> bool:
         if self._transport.get_write_buffer_size() < UNSENT_HIGH_BYTES:
             return True
-        # Time 0: two watches wait for the connection; aiohttp has one waiter for both, and for `run`. Time 1: the client wants no
-        # more of the first, whose task is cancelled. If that cancelled the waiter, the second and `run` would be cancelled with it.
+        # Time 0: two watches and `run` wait on aiohttp's single drain future. Time 1: the client cancels one watch.
+        # Without a separate task, that would cancel the future, and with it the other watch and `run`.
         if self._draining is None or self._draining.done():
             loop = asyncio.get_running_loop()
             self._draining = loop.create_task(self._drain(), name="stream: drain")
@@ -187,18 +191,22 @@ class Connection:
         return bool(done)
 
     async def _drain(self) -> None:
-        with contextlib.suppress(ConnectionError):  # it is over: `run` hears of that
+        with contextlib.suppress(ConnectionError):  # `run` detects the disconnect
             await self._request.writer.drain()
 
     def _take(self, data: bytes, machine: Machine) -> bool:
-        """One frame. False: it could not be read, and the connection is being closed."""
+        """Decode a frame and submit its operations, or close the connection and return False if the frame is invalid."""
         try:
             entries = frames.decode_frame(data)
         except frames.Unreadable:
-            self._close(stream_wire.CLOSE_PROTOCOL, b"a frame is a msgpack array of entries")
+            self._close(
+                stream_wire.CLOSE_PROTOCOL, b"malformed frame; send a msgpack array of entries"
+            )
             return False
         if len(entries) > stream_wire.FRAME_OPERATIONS_MAX:
-            self._close(stream_wire.CLOSE_TOO_BIG, b"too many operations in one frame")
+            self._close(
+                stream_wire.CLOSE_TOO_BIG, b"too many operations in one frame; split the batch"
+            )
             return False
         began = self._shared.calls.metrics.now()
         submissions: list[_Call] = []
@@ -207,7 +215,7 @@ class Connection:
             operation = self._unusual(entry, machine, has_room=len(submissions) < room)
             if operation is None:
                 continue
-            # As by `Submission(operation)`, but without a call of Python for each operation.
+            # Inlines the constructor, to save a Python call per operation.
             call = _new_call(_Call)
             call.operation = operation
             call.admitted_ns = call.sequence = 0
@@ -223,7 +231,7 @@ class Connection:
     def _unusual(
         self, entry: frames.AnyEntry | frames.Wrong, machine: Machine, *, has_room: bool
     ) -> Operation | None:
-        """What the node is to be asked for this entry; None: it has been dealt with here."""
+        """Return the operation to submit for a frame entry, or None if the entry was rejected or controls a watch."""
         if isinstance(entry, frames.Wrong):
             self._turn_down(entry.call, entry.problem)
             return None
@@ -233,16 +241,17 @@ class Connection:
             elif has_room:
                 return self._operation_of(entry, machine)
             else:
-                detail = "the window of this connection is used up"
+                detail = f"this connection has its maximum of {stream_wire.WINDOW} pending requests; wait for responses"
                 self.refuse(entry.call, Problem(Code.OVERLOADED, detail))
         except Problem as problem:
             self._turn_down(entry.call, problem)
         return None
 
     def _operation_of(self, entry: frames.AnyOperation, machine: Machine) -> Operation:
-        """Everything that has to be asked about an operation before the node is: here, and nowhere else. Raises `Problem`.
+        """Authorize, validate and rate-limit a frame entry, and return its lock table operation.
 
-        Who asks is whoever opened the connection.
+        Raises:
+            Problem: The entry is invalid or not allowed for the identity that opened the connection.
         """
         shared, identity = self._shared, self._identity
         if not self._may_all:
@@ -262,10 +271,10 @@ class Connection:
             self._sessions.pop(name, None)
         return operation
 
-    # -- answers -----------------------------------------------------------------------------------------------------------
+    # Responses
 
     def failed(self, call: _Call, outcome: Outcome | Unknown) -> None:
-        """One that is no success: what the caller is told instead."""
+        """Queue the error response for an unsuccessful operation and record its metrics."""
         self._open.discard(call)
         metrics = self._shared.calls.metrics
         problem = self._shared.calls.problem_of(self._identity, outcome)
@@ -276,13 +285,13 @@ class Connection:
             metrics.observe_renewal(metrics.now() - call.began, problem.status)
 
     def _tell_successes(self) -> None:
-        """All that have come since the last time, at a stroke."""
+        """Queue the responses of all newly succeeded operations and record their latency."""
         calls, self.succeeded = self.succeeded, []
         self._open.difference_update(calls)
         self._answers += frames.answers(calls)
         metrics = self._shared.calls.metrics
         now, began, count = metrics.now(), 0.0, 0
-        for call in calls:  # those of one frame began together
+        for call in calls:  # requests from one frame share a start time
             if type(call.outcome) is Granted:
                 if call.began != began:
                     if count:
@@ -295,16 +304,21 @@ class Connection:
             metrics.observe_granted(now - began, count)
 
     def _turn_down(self, call: int, problem: Problem) -> None:
-        """An entry that is wrong. One with the number of a watch ends the watch: its client would take the refusal for that."""
+        """Reject an invalid frame entry and cancel any watch with the same call number.
+
+        The client interprets an error under a watch's number as the end of that watch.
+        """
         if (known := self._watches.get(call)) is not None:
             known[1].cancel()
         self.refuse(call, problem)
 
     def refuse(self, call: int, problem: Problem) -> None:
+        """Queue an error response for request number `call` and count the rejection."""
         self._shared.calls.metrics.count_rejected(problem.code.value, problem.limit)
         self.say(frames.refused(call, problem))
 
     def say(self, entry: Sequence[Any]) -> None:
+        """Append an entry to the next outgoing frame, preserving the order of responses."""
         if self.succeeded:
             self._tell_successes()
         elif not self._answers:
@@ -312,10 +326,12 @@ class Connection:
         self._answers.append(entry)
 
     def begin_answers(self) -> None:
+        """Schedule the queued responses to be sent in the next event loop iteration at the latest."""
         self._shared.answering.add(self)
         self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
+        """Send all queued responses as one WebSocket frame."""
         self._shared.answering.discard(self)
         if self.succeeded:
             self._tell_successes()
@@ -326,21 +342,27 @@ class Connection:
         if transport.get_write_buffer_size() > UNSENT_MAX_BYTES:
             transport.abort()
             return
-        # A frame of a server needs no mask and no compression, so it is its length and its bytes. aiohttp's `send_bytes` does the
-        # same through a coroutine, for which every frame would need a task.
+        # Server frames are unmasked and uncompressed, so write them directly.
+        # aiohttp's `send_bytes` is a coroutine and would need a task per frame.
         payload = frames.encode_frame(answers)
         transport.write(_head(len(payload)) + payload)
 
-    # -- watches -----------------------------------------------------------------------------------------------------------
+    # Event watches
 
     def _watch(self, entry: frames.AnyWatch) -> None:
-        """Raises `Problem`. What the caller may not read is not told, as by the plain call."""
+        """Start an event watch, extend its flow-control window or cancel it, as the entry requests.
+
+        Raises:
+            Problem: The entry is invalid, forbidden or exceeds a limit.
+        """
         known = self._watches.get(entry.call)
         if isinstance(entry, frames.WatchEntry):
             if known is not None:
-                raise bad_request("call", "is that of another watch")
+                raise bad_request(
+                    "call", "is already used by another watch; choose a new call number"
+                )
             if len(self._watches) >= stream_wire.WATCHES_MAX:
-                detail = f"a connection has at most {stream_wire.WATCHES_MAX} watches"
+                detail = f"this connection has its maximum of {stream_wire.WATCHES_MAX} watches; cancel one first"
                 raise Problem(Code.LIMIT_REACHED, detail, limit="stream_watches")
             prefixes = readable(self._identity, fields.prefix(entry.prefix))
             shared = self._shared
@@ -350,7 +372,7 @@ class Connection:
             self._watches[entry.call] = watch, task
             task.add_done_callback(partial(self._watch_ended, entry.call))
         elif isinstance(entry, frames.MoreEntry):
-            if known is not None:  # else it is over, which its client is about to hear
+            if known is not None:  # otherwise the watch has just ended
                 known[0].more(entry.count)
         else:
             if known is not None:
@@ -361,10 +383,10 @@ class Connection:
         self._shared.watchers.leave()
         self._watches.pop(call, None)
 
-    # -- what nobody has asked for -----------------------------------------------------------------------------------------
+    # Notifications
 
     def tell_nodes(self) -> None:
-        """Which node leads, if it is another one: what is asked there goes one way less. And all nodes, if they have changed."""
+        """Notify the client of changed cluster members, and of the leader's address so that it can save a hop."""
         status = self._shared.calls.node.status()
         if (members := frames.members(status)) is not None:
             self.say(members)
@@ -372,7 +394,11 @@ class Connection:
             self.say(leader)
 
     def tell_losses(self, machine: Machine) -> int:
-        """Sessions of this connection that have ended, and holds of them that an operator ended. How many it has looked at."""
+        """Notify the client of its ended sessions and force-released holds.
+
+        Returns:
+            The work done, for time slicing: the number of sessions checked, plus one.
+        """
         sessions = list(self._sessions.items())
         for name, told in sessions:
             if machine.has_ended(told.session):
@@ -385,10 +411,10 @@ class Connection:
             self._sessions[name] = _Told(told.session, frozenset(tokens))
         return len(sessions) + 1
 
-    # -- the end -----------------------------------------------------------------------------------------------------------
+    # Closing
 
     async def go_away(self) -> None:
-        """The node stops. What is answered until then has been sent."""
+        """Send the queued responses and close the WebSocket because the node is shutting down."""
         self.flush()
         await self._socket.close(code=stream_wire.CLOSE_GOING_AWAY, message=b"the node is stopping")
 
@@ -399,7 +425,7 @@ class Connection:
         self._transport.close()
 
     def end(self) -> None:
-        """The connection is gone. Its waiters may be asked for again, here or elsewhere, and keep their places until then."""
+        """Cancel a closed connection's watches, and abandon its pending requests after the reconnect grace period."""
         if self.succeeded:
             self._tell_successes()
         self._is_ended = True
@@ -410,14 +436,14 @@ class Connection:
             asyncio.get_running_loop().call_later(RESUME_SECONDS, self._abandon)
 
     def _abandon(self) -> None:
-        # Whoever was asked for again is attached elsewhere, and was answered here as superseded.
+        # Requests that the client retried elsewhere were superseded and are no longer in this set.
         for call in list(self._open):
             self._shared.calls.node.abandon(call)
         self._open.clear()
 
 
 def _head(length: int) -> bytes:
-    """The head of one unmasked binary WebSocket frame (RFC 6455, 5.2)."""
+    """Encode the header of an unmasked binary WebSocket frame (RFC 6455, 5.2)."""
     if length < 126:
         return bytes((0x82, length))
     if length < 65_536:

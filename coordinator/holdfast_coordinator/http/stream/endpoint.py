@@ -1,7 +1,7 @@
-"""The stream's route, `GET /v1/stream`, and what concerns all its connections on one node.
+"""The WebSocket endpoint `GET /v1/stream`, and notifications to all of its connections.
 
-Rule: what has happened is looked at once for all of them. After each entry they send the answers that they have; seldom, another
-node leads, or leases were lost, and whom that concerns is told. What is said on a connection is known to `stream_connection.py`.
+After each applied log entry the endpoint flushes queued responses, and checks once for all connections whether the
+leader or members changed or leases were lost. `connection` handles the individual client.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.stream.watchers import Watchers
 
 GOODBYE_SECONDS: Final = 1.0
-"""What a client gets to answer the end of its connection. A node that stops does not wait for the dead."""
+"""Time allowed for a client to acknowledge a WebSocket close, so that dead clients cannot delay shutdown."""
 
 TELL_SECONDS: Final = 0.05
-"""From a lost lease to the telling: what ends meanwhile is told together."""
+"""Delay before clients are notified of lost leases, so that nearby losses are batched."""
 
 CONNECTIONS_PER_TURN: Final = 100
-"""Written to in one turn of the loop: two milliseconds."""
+"""Connections notified per event loop iteration, which takes about 2 ms."""
 
 SESSIONS_PER_TURN: Final = 2_000
-"""Looked at in one turn of the loop, for whether they have ended: a millisecond."""
+"""Sessions checked for loss per event loop iteration, which takes about 1 ms."""
 
 
 class StreamCalls:
-    """The route, and the connections of one node."""
+    """The handler of a node's WebSocket endpoint, which tracks all open connections."""
 
     def __init__(self, calls: Calls, rates: Rates, watchers: Watchers, patience: Patience) -> None:
         self._node = calls.node
@@ -50,16 +50,18 @@ class StreamCalls:
         self._unsubscribe = self._node.on_applied(self._applied)
 
     def __len__(self) -> int:
-        """How many are open."""
+        """Return the number of open WebSocket connections."""
         return len(self._connections)
 
     def routes(self) -> list[web.RouteDef]:
+        """Return the HTTP route of the WebSocket endpoint."""
         return [web.get(stream_wire.STREAM_PATH, self.stream)]
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
+        """Upgrade the request to a WebSocket and serve the client until the connection closes."""
         _check_handshake(request)
         socket = web.WebSocketResponse(
-            max_msg_size=stream_wire.FRAME_BYTES_MAX + 1,  # what aiohttp takes is below it
+            max_msg_size=stream_wire.FRAME_BYTES_MAX + 1,  # aiohttp's limit is exclusive
             compress=False,  # frames are small and full of random ids
             heartbeat=SILENCE_SECONDS,
             timeout=GOODBYE_SECONDS,
@@ -67,11 +69,11 @@ class StreamCalls:
         await socket.prepare(request)
         connection = Connection(self._shared, socket, request)
         if not self._connections:
-            # `_applied` looks at nothing without a connection. This one is told the nodes of now, and then what changes.
+            # Changes are not tracked while there are no connections, so refresh the baseline.
             self._leader, self._members = self._node.leader, self._node.members_revision
         self._connections.add(connection)
         if self._node.leader is None:
-            self._leader = None  # it has been told of none, and is told of the next also if that is the last one
+            self._leader = None  # announce the next leader even if it is the previous one
         try:
             await connection.run()
         finally:
@@ -80,7 +82,7 @@ class StreamCalls:
         return socket
 
     async def stop(self) -> None:
-        """The node stops: every client is told to go on with another."""
+        """Close all WebSockets at shutdown, so that their clients fail over to another node."""
         self._unsubscribe()
         for telling in (self._telling_leader, self._telling_losses):
             if telling is not None:
@@ -88,10 +90,13 @@ class StreamCalls:
         await asyncio.gather(*(each.go_away() for each in self._connections))
 
     def _applied(self) -> None:
-        """Called after every entry, of which the first is a new leader's own. Leaders and leases are lost seldom."""
+        """Flush responses after a log entry is applied, and announce any leader change, member change or lost lease.
+
+        A new leader always appends an entry, so no leader change is missed.
+        """
         if not self._connections:
             return
-        # The client goes on with the answers of this entry while the next one is applied.
+        # Flush now, so that clients work while the next log entry is applied.
         for connection in tuple(self._shared.answering):
             connection.flush()
         leader, members = self._node.leader, self._node.members_revision
@@ -105,14 +110,14 @@ class StreamCalls:
             self._telling_losses = asyncio.create_task(self._tell_losses(), name="stream: losses")
 
     async def _tell_nodes(self) -> None:
-        """Some connections at a time: there may be twenty thousand."""
+        """Send the current leader and members to all clients, yielding to the event loop between batches."""
         for number, connection in enumerate(tuple(self._connections), 1):
             connection.tell_nodes()
             if number % CONNECTIONS_PER_TURN == 0:
                 await asyncio.sleep(0)
 
     async def _tell_losses(self) -> None:
-        """Some sessions at a time: a connection may have a thousand."""
+        """Notify all clients of their lost sessions and holds, yielding to the event loop between batches."""
         while self._losses != self._losses_told:
             await asyncio.sleep(TELL_SECONDS)
             self._losses_told = self._losses
@@ -126,10 +131,10 @@ class StreamCalls:
 
 
 def _check_handshake(request: web.Request) -> None:
-    """Raises `Problem`."""
+    """Reject the request with status 426 unless it asks for a WebSocket upgrade."""
     if request.headers.get(hdrs.UPGRADE, "").lower() != "websocket":
         raise Problem(
             Code.UPGRADE_REQUIRED,
-            "this path is a WebSocket; see docs/reference/stream.md",
+            "this path requires a WebSocket upgrade; see docs/reference/stream.md",
             headers={"Upgrade": "websocket", "Connection": "Upgrade"},
         )

@@ -1,9 +1,8 @@
-"""The frames of the stream: what a client may put into one, and what an outcome looks like in an answer.
+"""Decoding of requests and encoding of responses for the WebSocket protocol, without I/O.
 
-Rule: pure. A frame is a msgpack array of entries, an entry an array that begins with the number of its kind and the client's
-number of the call. What an entry may contain is what the body of the plain call may contain, checked by the same functions
-(`requests`); only the spelling differs. msgspec decodes and checks a whole frame in C; an entry that is wrong costs a second look
-at its frame, and then only that one is refused. This module knows no socket and no node.
+A frame is a msgpack array of entries. An entry is an array that starts with a type tag and the client's call number.
+Entries have the fields of the equivalent HTTP request bodies and are validated by the same functions. msgspec decodes a
+whole frame at once; if that fails, the entries are decoded one by one, so that only the invalid ones are rejected.
 """
 
 from __future__ import annotations
@@ -42,27 +41,36 @@ CALL_MAX: Final = 2**63 - 1
 
 
 class Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """`call` is the client's number, repeated in the answer."""
+    """One request in a WebSocket frame; `call` is a client-chosen number that the response echoes."""
 
     call: int
 
 
 class OpenEntry(Entry, frozen=True, tag=stream_wire.OPEN):
+    """A stream request to open a session."""
+
     session: str
     ttl_ms: int
     owner: str | None = None
 
 
 class RenewEntry(Entry, frozen=True, tag=stream_wire.RENEW):
+    """A stream request to renew a session's lease."""
+
     session: str
 
 
 class CloseEntry(Entry, frozen=True, tag=stream_wire.CLOSE):
+    """A stream request to close a session and release its locks."""
+
     session: str
 
 
 class AcquireEntry(Entry, frozen=True, tag=stream_wire.ACQUIRE):
-    """`names`: one key, or an array of several. Reads like the body of the plain call."""
+    """A stream request to acquire a lock on `names`, which is one key or a list of keys.
+
+    The attributes match those of the HTTP request body, so that both share one validator.
+    """
 
     session: str
     request_id: int | str
@@ -79,29 +87,37 @@ class AcquireEntry(Entry, frozen=True, tag=stream_wire.ACQUIRE):
     attempt: AttemptBody | None = None
 
     ttl_ms: ClassVar[None] = None
-    """A session that belongs to one lock cannot be asked for again under a request id, so the stream has none."""
+    """Always None: the stream has no implicit sessions, because their acquires cannot be retried by request id."""
 
     @property
     def key(self) -> str | None:
+        """The requested lock key, or None if the request has a list of keys."""
         return self.names if isinstance(self.names, str) else None
 
     @property
     def keys(self) -> list[str] | None:
+        """The requested list of lock keys, or None if the request has a single key."""
         return None if isinstance(self.names, str) else self.names
 
 
 class ReleaseEntry(Entry, frozen=True, tag=stream_wire.RELEASE):
+    """A stream request to release a held lock."""
+
     session: str
     token: int
     outcome: ReleaseOutcome | None = None
 
 
 class CancelEntry(Entry, frozen=True, tag=stream_wire.CANCEL):
+    """A stream request to cancel an earlier acquire, identified by its request id."""
+
     session: str
     request_id: int | str
 
 
 class CompleteEntry(Entry, frozen=True, tag=stream_wire.COMPLETE):
+    """A stream request to release a lock and store the result of the work done under it."""
+
     session: str
     token: int
     result: str
@@ -110,6 +126,8 @@ class CompleteEntry(Entry, frozen=True, tag=stream_wire.COMPLETE):
 
 
 class CheckpointEntry(Entry, frozen=True, tag=stream_wire.CHECKPOINT):
+    """A stream request to save the lock holder's progress for a later holder."""
+
     session: str
     token: int
     value: str
@@ -117,23 +135,25 @@ class CheckpointEntry(Entry, frozen=True, tag=stream_wire.CHECKPOINT):
 
 
 class Watching(Entry, frozen=True):
-    """What is no operation, and says something about a watch."""
+    """The base class of stream requests that control an event watch."""
 
 
 class WatchEntry(Watching, frozen=True, tag=stream_wire.WATCH):
+    """A stream request to watch lock events under a key prefix."""
+
     prefix: str = ""
     after: int | None = None
     window: int = stream_wire.EVENTS_WINDOW_MAX
 
 
 class MoreEntry(Watching, frozen=True, tag=stream_wire.EVENTS):
-    """`call` is that of the watch."""
+    """A flow-control message that lets the watch numbered `call` send `count` more events."""
 
     count: int
 
 
 class UnwatchEntry(Watching, frozen=True, tag=stream_wire.UNWATCH):
-    """`call` is that of the watch."""
+    """A stream request to cancel the event watch numbered `call`."""
 
 
 AnyOperation = (
@@ -157,31 +177,35 @@ encode_frame: Final = msgspec.msgpack.Encoder().encode
 
 
 class Wrong(NamedTuple):
-    """An entry that is refused before anybody looks at what it means."""
+    """A frame entry that failed type validation, with the error to send back."""
 
     call: int
     problem: Problem
 
 
 class Unreadable(Exception):
-    """This is no frame: nobody could be answered."""
+    """A frame so malformed that no error response can be matched to a request."""
 
 
 def decode_frame(data: bytes) -> Sequence[AnyEntry | Wrong]:
-    """The entries in their order; in place of one that is wrong, what is wrong with it. Raises `Unreadable`."""
+    """Decode a frame into its entries, substituting an `InvalidEntry` for each one that fails validation.
+
+    Raises:
+        MalformedFrameError: The frame is not a msgpack array of entries with call numbers.
+    """
     try:
         return _decode_frame(data)
     except msgspec.ValidationError:
         return [_one(raw) for raw in _raws(data)]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable("not msgpack") from error
+        raise Unreadable("the frame is not valid msgpack") from error
 
 
 def _raws(data: bytes) -> list[msgspec.Raw]:
     try:
         return _decode_raw(data)
     except msgspec.ValidationError as error:
-        raise Unreadable("not an array") from error
+        raise Unreadable("the frame is not a msgpack array") from error
 
 
 def _one(raw: msgspec.Raw) -> AnyEntry | Wrong:
@@ -190,17 +214,17 @@ def _one(raw: msgspec.Raw) -> AnyEntry | Wrong:
     except msgspec.ValidationError as error:
         message = str(error)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable("not msgpack") from error
+        raise Unreadable("the frame is not valid msgpack") from error
     else:
         return entry
     try:
         items = _decode_any(raw)
         kind, call, *_ = items
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
-        raise Unreadable("an entry without a call") from error
+        raise Unreadable("a frame entry has no valid call number") from error
     if type(call) is not int or not 0 < call <= CALL_MAX:
-        raise Unreadable("an entry without a call")
-    # An optional field that is null is as if absent, as in the body of a plain call. Few send one.
+        raise Unreadable("a frame entry has no valid call number")
+    # As in HTTP bodies, null selects an optional field's default. This is rare, so it is handled last.
     defaults = _DEFAULTS.get(kind, {}) if type(kind) is int else {}
     filled = [defaults.get(at) if each is None else each for at, each in enumerate(items)]
     if filled != items:
@@ -217,7 +241,7 @@ def _one(raw: msgspec.Raw) -> AnyEntry | Wrong:
 
 
 def _with_names(kind: object, message: str) -> str:
-    """msgspec tells the place in the array; callers know the field by its name."""
+    """Replace the array index in a msgspec error message with the field's name."""
     place = _PLACE.search(message)
     if place is None or type(kind) is not int or kind not in FIELDS:
         return message
@@ -237,16 +261,16 @@ _DEFAULTS: Final = {
     }
     for struct in get_args(AnyEntry)
 }
-"""Of each kind: what an optional field is where nobody gives it, by its place in the entry."""
+"""Default values of optional entry fields, by entry type and array index."""
 
 
 def call_of(entry: AnyOperation) -> str:
-    """The plain call that asks the same, as `rights.CALLS` names it."""
+    """Return the HTTP route equivalent to a stream entry, for looking up its access rule."""
     return ENTRY_ROUTES[type(entry)]
 
 
 def keys_of(entry: AnyOperation) -> Sequence[str] | None:
-    """Those that it names; None: it names a session instead."""
+    """Return the lock keys of an acquire entry, or None for other entries."""
     if type(entry) is not AcquireEntry:
         return None
     return (entry.names,) if isinstance(entry.names, str) else entry.names
@@ -265,12 +289,12 @@ ENTRY_ROUTES: Final[dict[type, str]] = {
 
 
 def operation_of(entry: AnyOperation, limits: Limits) -> Operation:
-    """What the machine is asked. Raises `Problem` that names the field."""
+    """Convert a stream entry to a lock table operation, raising `Problem` if a field is invalid."""
     return _OPERATIONS[type(entry)](entry, _no_new_session, limits)
 
 
 def _no_new_session() -> str:
-    raise AssertionError("an entry brings its session")
+    raise AssertionError("internal error: a stream request must include a session id")
 
 
 _OPERATIONS: Final = {
@@ -278,11 +302,11 @@ _OPERATIONS: Final = {
 }
 
 
-# -- answers ---------------------------------------------------------------------------------------------------------------
+# Responses
 
 
 def hello(node: str, heartbeat_seconds: float) -> list[Any]:
-    """`heartbeat_seconds`: a watch hears something at least so often."""
+    """Build the first entry of a connection, which announces the protocol version, limits and heartbeat interval."""
     told = {
         "version": stream_wire.STREAM_VERSION,
         "node": node,
@@ -295,7 +319,7 @@ def hello(node: str, heartbeat_seconds: float) -> list[Any]:
 
 
 def leader(status: ClusterStatus) -> tuple[Any, ...] | None:
-    """None: this node itself leads, or it knows no leader."""
+    """Build the entry that announces the leader's address, or return None if this node leads or no leader is known."""
     for node in status.nodes:
         if node.name == status.leader != status.node:
             return (stream_wire.LEADER, 0, node.name, node.http)
@@ -303,23 +327,26 @@ def leader(status: ClusterStatus) -> tuple[Any, ...] | None:
 
 
 def members(status: ClusterStatus) -> tuple[Any, ...] | None:
-    """None: they are those of the beginning, and clients were given their addresses."""
+    """Build the entry that lists the members' URLs, or return None if the membership has never changed."""
     if not status.has_changed:
         return None
     return (stream_wire.MEMBERS, 0, [node.http for node in status.nodes])
 
 
 class Answered(Protocol):
-    """A call and its outcome, which is a success."""
+    """The interface of a successful stream request from which a response can be built."""
 
     @property
-    def number(self) -> int: ...
+    def number(self) -> int:
+        """The client-chosen number that matches the response to its request."""
+
     @property
-    def outcome(self) -> Any: ...
+    def outcome(self) -> Any:
+        """The successful result of the request's operation."""
 
 
 class Answer(NamedTuple):
-    """See `Answered`."""
+    """A successful outcome paired with the client's request number."""
 
     number: int
     outcome: Any
@@ -334,12 +361,12 @@ SUCCESSES: Final = frozenset(
 
 
 def answer_of(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
-    """The entry that tells a success; None: it is none."""
+    """Build the response entry for one outcome, or return None if the outcome is a failure."""
     return answers([Answer(call, outcome)])[0] if type(outcome) in SUCCESSES else None
 
 
 def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
-    """The entries that tell these successes, in one call for a whole frame."""
+    """Build the response entries for a batch of successful requests."""
     told: list[tuple[Any, ...]] = []
     for call in calls:
         number, outcome = call.number, call.outcome
@@ -347,7 +374,7 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
         if kind is Released:
             entry: tuple[Any, ...] = (stream_wire.RELEASE, number)
         elif kind is Granted:
-            # The caller knows the keys, in whose order are `before` and the checkpoints, and the mode.
+            # Keys and mode are omitted. Previous holds and checkpoints follow the order of the requested keys.
             before: list[tuple[Any, ...] | None] = []
             for each in outcome.previous:
                 if each is None:
@@ -392,12 +419,15 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
 
 
 def refused(call: int, problem: Problem) -> tuple[Any, ...]:
+    """Build the error response entry for request number `call`."""
     return (stream_wire.REFUSED, call, problem.status, problem.body())
 
 
 def ended(session: str) -> tuple[Any, ...]:
+    """Build the entry that notifies a client that its session has ended."""
     return (stream_wire.ENDED, 0, session)
 
 
 def forced(session: str, tokens: tuple[int, ...]) -> tuple[Any, ...]:
+    """Build the entry that notifies a client that an operator force-released its holds."""
     return (stream_wire.FORCED, 0, session, tokens)

@@ -1,9 +1,9 @@
-"""Events on the stream: what `/v1/events` tells, on the connection that a client has anyway, and as fast as it says.
+"""Event watches on a WebSocket connection, with credit-based flow control.
 
-Rule: a watch keeps only a revision and how many events its client has room for; events are read from the event log when there
-is room. So a slow client costs no memory; if it is so slow that records are dropped meanwhile, it is told, and the watch
-is over. Order, gaps and the beginning are those of `events`, and so are the signs of life: each has a revision, from which a client
-resumes although nothing of its prefix happened. It knows a connection only as something that says entries.
+A watch stores only a revision and the client's remaining credit, and reads the event log on demand, so a slow client
+costs no memory. If the log drops unread records, the watch ends with an error. Ordering, start position and heartbeats
+match `GET /v1/events`. A heartbeat carries a revision from which the client can resume even if no event matched its
+prefix.
 """
 
 from __future__ import annotations
@@ -27,23 +27,25 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.stream.watchers import Watchers
 
 EVENTS_PER_ENTRY_MAX: Final = 32
-"""Between two looks at whether the connection takes what it is sent."""
+"""Maximum events sent between two checks for backpressure on the connection."""
 
 
 class Speaker(Protocol):
-    """The connection of a watch."""
+    """The connection through which a watch sends events to its client."""
 
-    def say(self, entry: Sequence[Any]) -> None: ...
+    def say(self, entry: Sequence[Any]) -> None:
+        """Append an entry to the next outgoing frame."""
 
-    def refuse(self, call: int, problem: Problem) -> None: ...
+    def refuse(self, call: int, problem: Problem) -> None:
+        """Queue an error response for request number `call`."""
 
     def taken(self) -> Awaitable[bool]:
-        """Returns when there is room on the connection. False: there will be none."""
+        """Wait for room in the send buffer, returning False if the connection was aborted instead."""
         ...
 
 
 class Watch:
-    """One watch of one connection: `run` until it is cancelled, or over."""
+    """One WebSocket client's subscription to the lock events under some key prefixes."""
 
     def __init__(
         self,
@@ -54,8 +56,13 @@ class Watch:
         prefixes: tuple[str, ...],
         heartbeat_seconds: float,
     ) -> None:
-        """`prefixes`: of the keys that are told; `heartbeat_seconds`: see `Patience`. Raises `Problem`. It counts as a watcher from
-        now on, whether or not `run` ever begins: until `watchers.leave`."""
+        """Validate the watch request and register the watcher.
+
+        The caller must call `watchers.unregister` later, even if `run` never starts.
+
+        Raises:
+            Problem: The window is invalid, or the node has too many watchers.
+        """
         self.call: Final = entry.call
         self._prefixes = prefixes
         fields.in_range("window", entry.window, 1, stream_wire.EVENTS_WINDOW_MAX)
@@ -70,12 +77,13 @@ class Watch:
         self._quiet_until = 0.0
 
     def more(self, count: int) -> None:
-        """The client has room for so many more. Raises `Problem` for more than a window may be."""
+        """Allow `count` more events to be sent, raising `Problem` if that exceeds the maximum window."""
         fields.in_range("count", count, 1, stream_wire.EVENTS_WINDOW_MAX - self._room)
         self._room += count
         self._has_room.set()
 
     async def run(self) -> None:
+        """Confirm the watch to the client and send events until the watch fails or is cancelled."""
         try:
             after = await start_after(self._calls, self._after)
             first = (await self._calls.node.whole()).event_log.first_revision
@@ -89,7 +97,11 @@ class Watch:
             self._speaker.refuse(self.call, dropped(event_log.first_revision))
 
     async def _follow(self, after: int) -> str:
-        """Until the watch has to end; the answer says why. Raises `NoLongerKept`."""
+        """Send the events after a revision until the watch must end, and return the reason.
+
+        Raises:
+            NoLongerKept: The event log dropped records that the client has not received.
+        """
         watchers = self._watchers
         while not watchers.stopping:
             records = await watchers.read(after)
@@ -113,8 +125,7 @@ class Watch:
         return "stopping"
 
     async def _send(self, events: list[Any], revision: int) -> bool:
-        """Say what happened up to `revision`, or, if it is time for a sign of life, that nothing did. False: the connection takes
-        nothing any more."""
+        """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
         if events or asyncio.get_running_loop().time() >= self._quiet_until:
             self._say((stream_wire.EVENTS, self.call, events, revision))
             if not await self._speaker.taken():

@@ -1,8 +1,8 @@
-"""The watches of this node, and how they learn of new events.
+"""The registry of a node's event watchers, which wakes them when the event log grows.
 
-Rule: a watch stores only a revision, and reads events from the event log. So a slow one costs no memory, and misses a record only
-if the event log has dropped it; then it gets an error that says so. Nothing polls: the node reports each applied entry. A watch
-shows the applied state of this node; the order is that of the log, and the same on every node.
+A watcher stores only a revision and reads from the event log, so a slow watcher costs no memory, and gets an error if
+the log drops unread records. The node reports each applied entry, so there is no polling. Watchers see this node's
+applied state in log order, which is the same on every node.
 """
 
 from __future__ import annotations
@@ -19,21 +19,24 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
 
 GATHER_SECONDS: Final = 0.005
-"""From a record to the waking of the first who wait: what happens meanwhile goes out together."""
+"""Delay between a new event and waking the watchers, so that nearby events are sent together."""
 
 SECONDS_PER_WATCHER: Final = 0.0008
-"""Until the next are woken, for each that was. To serve one costs some 80 microseconds (most of them the kernel's, to send), so
-that watchers take a tenth of the node's time, however many there are: a thousand see what happens within a second."""
+"""Pause per woken watcher before the next batch of watchers is woken.
+
+Serving a watcher takes about 80 microseconds, so watchers use at most a tenth of the node's time, and 1,000 of them see
+an event within a second.
+"""
 
 RECORDS_PER_STEP_MAX: Final = 256
-"""Read for one watcher in one step of the loop: about two milliseconds."""
+"""Maximum event records read for one watcher at a time, which takes about 2 ms."""
 
 WOKEN_TOGETHER: Final = 20
-"""In one turn of the loop, which has others to serve: two milliseconds."""
+"""Watchers woken per event loop iteration, which takes about 2 ms."""
 
 
 class Watchers:
-    """The watchers of one node; `count` is how many there are."""
+    """A registry that counts a node's event watchers and wakes them in paced batches."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
@@ -47,17 +50,18 @@ class Watchers:
         self.stopping = False
 
     def enter(self, count_max: int) -> None:
-        """One more. Raises `Problem` if there are as many as there may be."""
+        """Register an event watcher, raising `Problem` if the node already has `count_max` of them."""
         if self.count >= count_max:
-            detail = "as many watchers as this node takes are here; try another node"
+            detail = f"this node has its maximum of {count_max} event watchers; try another node"
             raise Problem(Code.LIMIT_REACHED, detail, limit="watchers_max")
         self.count += 1
 
     def leave(self) -> None:
+        """Release the slot of an event watcher that has ended."""
         self.count -= 1
 
     async def grown(self, after: int) -> None:
-        """Returns when the event log has a record after this revision, or the node is stopping."""
+        """Wait until the event log has a record newer than revision `after`, or the node is stopping."""
         while not self.stopping and (await self._node.whole()).event_log.last_revision <= after:
             woken = asyncio.get_running_loop().create_future()
             self._waiting[woken] = None
@@ -67,10 +71,14 @@ class Watchers:
                 self._waiting.pop(woken, None)
 
     async def read(self, after: int) -> list[Record]:
-        """Some of the records after this revision; none if there are none yet. Raises `NoLongerKept`.
+        """Return the next batch of event records after revision `after`, which may be empty.
 
-        Time 0: a node dies, and its thousand watchers come here. Each has to be read a block that has been packed, which takes two
-        milliseconds; all of them in one turn of the loop would take longer than an election. So there is one such read a turn.
+        Only one packed block is read per event loop iteration. Time 0: another node dies and its 1,000 watchers move
+        here. Time 1: each needs a block unpacked, at 2 ms apiece. In a single iteration that would outlast the election
+        timeout.
+
+        Raises:
+            NoLongerKept: The event log has dropped the requested records.
         """
         event_log = (await self._node.whole()).event_log
         if after + 1 >= event_log.open_first:
@@ -83,13 +91,13 @@ class Watchers:
         return records
 
     def stop(self) -> None:
-        """The node stops: everybody is woken, once and for all."""
+        """Wake all watchers for the last time because the node is shutting down."""
         self.stopping = True
         self._unsubscribe()
         self._wake(len(self._waiting))
 
     def _applied(self) -> None:
-        """Called after every entry: it has to be cheap."""
+        """Schedule a wake-up of the watchers if the event log grew; runs after every log entry, so must be cheap."""
         if self.count:
             self._last = self._node.machine.event_log.last_revision
             self._tell_soon()
@@ -104,7 +112,7 @@ class Watchers:
         self._tell_some(len(self._waiting))
 
     def _tell_some(self, count: int) -> None:
-        """The first `count` of those who wait, a few at a time: who waits again meanwhile is behind them."""
+        """Wake one batch of the first `count` waiting watchers, and schedule the next batch."""
         woken = self._wake(min(count, WOKEN_TOGETHER))
         pause_seconds = woken * SECONDS_PER_WATCHER
         asyncio.get_running_loop().call_later(pause_seconds, self._told_some, count - woken)
@@ -120,6 +128,6 @@ class Watchers:
         count = min(count, len(self._waiting))
         for _ in range(count):
             woken, _ = self._waiting.popitem(last=False)
-            if not woken.done():  # its caller was cancelled in this very turn of the loop
+            if not woken.done():  # the watcher may have just been cancelled
                 woken.set_result(None)
         return count
