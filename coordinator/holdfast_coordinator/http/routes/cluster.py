@@ -44,11 +44,11 @@ class ClusterCalls:
             web.get("/v1/cluster/node", self.node_report),
             post("/v1/cluster/step-down", self.step_down),
             post("/v1/cluster/replace-node", self.replace_node),
-            post("/v1/cluster/reload", self.reload),
+            post("/v1/cluster/reload", self.reload_peer_addresses),
             web.get("/v1/openapi.yaml", self.openapi),
             web.get("/healthz", self.healthz),
             web.get("/readyz", self.readyz),
-            web.get("/metrics", self.metrics),
+            web.get("/metrics", self.get_metrics),
         ]
 
     async def cluster(self, request: web.Request) -> web.Response:
@@ -91,7 +91,7 @@ class ClusterCalls:
             await self._calls.node.replace_node(body.node)
         return answer(request, views.NodeReplaced(body.node))
 
-    async def reload(self, request: web.Request) -> web.Response:
+    async def reload_peer_addresses(self, request: web.Request) -> web.Response:
         """Reload the other nodes' addresses from the configuration and respond with their epoch."""
         query(request, queries.NONE)
         with translate_admin_refusal():
@@ -117,7 +117,7 @@ class ClusterCalls:
             "not ready: this node is still applying committed log entries; retry later",
         )
 
-    async def metrics(self, request: web.Request) -> web.Response:
+    async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
         await self._calls.node.whole()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")

@@ -47,14 +47,14 @@ class HistoryCalls:
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes for lock history, explanations and export."""
         return [
-            web.get("/v1/locks/explain", self.explain),
+            web.get("/v1/locks/explain", self.explain_from_query),
             post("/v1/locks/explain", self.read_explain),
-            web.get("/v1/history", self.history),
+            web.get("/v1/history", self.get_history),
             post("/v1/history/read", self.read_history),
             web.get("/v1/history/export", self.export, allow_head=False),
         ]
 
-    async def explain(self, request: web.Request) -> web.Response:
+    async def explain_from_query(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the query string."""
         values = query(request, queries.EXPLAIN)
         consistency = queries.consistency(values)
@@ -88,7 +88,7 @@ class HistoryCalls:
         found = await calls.look(explanation)
         return answer(request, aged(found, node.lag_ms) if consistency == "local" else found)
 
-    async def history(self, request: web.Request) -> web.Response:
+    async def get_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the query string."""
         values = query(request, queries.HISTORY)
         consistency = queries.consistency(values)

@@ -49,14 +49,14 @@ class LockCalls:
         """Return the HTTP routes that address locks by key."""
         return [
             post("/v1/locks/acquire", self.acquire),
-            post("/v1/locks/late-write", self.late_write),
+            post("/v1/locks/late-write", self.report_late_write),
             post("/v1/locks/force-release", self.force_release),
-            post("/v1/locks/resolve", self.resolve),
-            post("/v1/locks/read", self.read),
+            post("/v1/locks/resolve", self.resolve_key),
+            post("/v1/locks/read", self.read_locks),
             web.get("/v1/locks", self.list),
-            web.get("/v1/locks/check", self.check),
+            web.get("/v1/locks/check", self.check_token),
             web.get("/v1/closed", self.list_closed),
-            post("/v1/closed/read", self.read_closed),
+            post("/v1/closed/read", self.read_closed_keys),
         ]
 
     # Client requests
@@ -83,11 +83,11 @@ class LockCalls:
             metrics.observe_acquire(outcome, metrics.now() - started)
         return answer(request, views.grant_view(granted))
 
-    async def late_write(self, request: web.Request) -> web.Response:
+    async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""
-        told = operations.late_write(await body_of(request, bodies.decode_late_write))
-        authorize(identity_of(request), "POST /v1/locks/late-write", (told.key,))
-        self._calls.late_writes.note(told)
+        report = operations.late_write(await body_of(request, bodies.decode_late_write))
+        authorize(identity_of(request), "POST /v1/locks/late-write", (report.key,))
+        self._calls.late_writes.note(report)
         return answer(request, views.NotedView(noted=True))
 
     # Operator requests
@@ -107,7 +107,7 @@ class LockCalls:
         told.update(tokens=list(forced.tokens), floor=forced.floor)
         return answer(request, views.ForceReleasedView(list(forced.tokens), forced.floor))
 
-    async def resolve(self, request: web.Request) -> web.Response:
+    async def resolve_key(self, request: web.Request) -> web.Response:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, told = identity_of(request), audit_of(request)
         operation = operations.resolve(await body_of(request, bodies.decode_resolve))
@@ -128,7 +128,7 @@ class LockCalls:
         consistency = queries.consistency(values)
         return await self._read(request, queries.locks(values), consistency)
 
-    async def read(self, request: web.Request) -> web.Response:
+    async def read_locks(self, request: web.Request) -> web.Response:
         """Respond with the lock or the page of locks selected by the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         return await self._read(request, await decoded(request, bodies.decode_read), consistency)
@@ -163,7 +163,7 @@ class LockCalls:
         scan = Scan(IN_USE, readable(identity, read.prefix), read.after, read.limit)
         return answer(request, await calls.scan(scan, consistency, page))
 
-    async def check(self, request: web.Request) -> web.Response:
+    async def check_token(self, request: web.Request) -> web.Response:
         """Respond with whether a fencing token belongs to a current holder of the lock."""
         values = query(request, queries.CHECK)
         consistency = queries.consistency(values)
@@ -179,7 +179,7 @@ class LockCalls:
         consistency = queries.consistency(values)
         return await self._read_closed(request, queries.closed(values), consistency)
 
-    async def read_closed(self, request: web.Request) -> web.Response:
+    async def read_closed_keys(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         wanted = await decoded(request, bodies.decode_closed)

@@ -58,7 +58,7 @@ class OverviewCalls:
         return [
             post("/v1/locks/top", self.top),
             post("/v1/locks/wait-chain", self.chain_of),
-            post("/v1/sessions/read", self.sessions),
+            post("/v1/sessions/read", self.list_sessions),
             web.get("/v1/cluster/findings", self.findings),
         ]
 
@@ -93,7 +93,7 @@ class OverviewCalls:
 
         return await self._calls.read(request, consistency, look)
 
-    async def sessions(self, request: web.Request) -> web.Response:
+    async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""
         consistency = queries.consistency(query(request, queries.CONSISTENCY))
         calls, identity = self._calls, identity_of(request)
@@ -132,7 +132,7 @@ class OverviewCalls:
         for name in names:
             session = state.sessions.get(name)
             if session is not None and _may_see(identity, session):
-                rows.append(shower.session(session, shown_max))
+                rows.append(shower.describe_session(session, shown_max))
                 self._refs[rows[-1].session_ref] = name
         while len(self._refs) > REFS_KEPT:
             self._refs.popitem(last=False)

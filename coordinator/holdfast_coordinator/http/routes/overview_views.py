@@ -172,7 +172,7 @@ class Shower:
         waits_for = () if link.waiter is None else link.waiter.keys
         return ChainLink(link.key, self._lease(link.hold), keys_shown(self._identity, waits_for))
 
-    def session(self, session: Session, shown_max: int) -> SessionRow:
+    def describe_session(self, session: Session, shown_max: int) -> SessionRow:
         """Summarize a session, listing at most `shown_max` of its holds and of its waits."""
         holds = list(filter(self._may_see, session.holds.values()))
         waits = list(filter(self._may_see, (session.waiters or {}).values()))

@@ -93,9 +93,9 @@ class Doors:
     def leave(self, peer: str) -> None:
         """Release a connection slot that was reserved for `peer`."""
         self.count -= 1
-        left = self._by_peer[peer] - 1
-        if left:
-            self._by_peer[peer] = left
+        remaining = self._by_peer[peer] - 1
+        if remaining:
+            self._by_peer[peer] = remaining
         else:
             del self._by_peer[peer]
 
@@ -254,7 +254,7 @@ class Connection(web.RequestHandler, Guest):
         if messages and waiter is not None:
             waiter.set_result(None)
 
-    def answer(self, response: bytes) -> None:
+    def send_response(self, response: bytes) -> None:
         """Send the response to the current fast-path request and resume reading."""
         self._call = None
         self._is_between_requests = True

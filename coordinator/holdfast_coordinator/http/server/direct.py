@@ -81,7 +81,7 @@ class Answering(Protocol):
 
     transport: asyncio.Transport | None
 
-    def answer(self, response: bytes) -> None:
+    def send_response(self, response: bytes) -> None:
         """Send the encoded response that completes the current request."""
 
 
@@ -321,7 +321,7 @@ class DirectCall(Submission):
 
     def _end(self, outcome: str, status: int, response: bytes) -> None:
         self._count(outcome, status)
-        self._connection.answer(response)
+        self._connection.send_response(response)
 
     def _count(self, outcome: str, status: int) -> None:
         self._direct.in_progress.count -= 1

@@ -101,7 +101,7 @@ class _Call(Submission):
                 connection.begin_answers()
             connection.succeeded.append(self)
         else:
-            connection.failed(self, outcome)
+            connection.queue_failure_response(self, outcome)
 
 
 _new_call: Final = object.__new__
@@ -273,7 +273,7 @@ class Connection:
 
     # Responses
 
-    def failed(self, call: _Call, outcome: Outcome | Unknown) -> None:
+    def queue_failure_response(self, call: _Call, outcome: Outcome | Unknown) -> None:
         """Queue the error response for an unsuccessful operation and record its metrics."""
         self._open.discard(call)
         metrics = self._shared.calls.metrics
@@ -286,12 +286,12 @@ class Connection:
 
     def _tell_successes(self) -> None:
         """Queue the responses of all newly succeeded operations and record their latency."""
-        calls, self.succeeded = self.succeeded, []
-        self._open.difference_update(calls)
-        self._answers += frames.answers(calls)
+        requests, self.succeeded = self.succeeded, []
+        self._open.difference_update(requests)
+        self._answers += frames.answers(requests)
         metrics = self._shared.calls.metrics
         now, began, count = metrics.now(), 0.0, 0
-        for call in calls:  # requests from one frame share a start time
+        for call in requests:  # requests from one frame share a start time
             if type(call.outcome) is Granted:
                 if call.began != began:
                     if count:
