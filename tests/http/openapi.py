@@ -8,9 +8,9 @@ from typing import Any
 import yaml
 from openapi_schema_validator import OAS31Validator
 
-from holdfast_coordinator.http import openapi_document
+from holdfast_coordinator.http import read_openapi_document
 
-DOCUMENT: dict[str, Any] = yaml.safe_load(openapi_document())
+DOCUMENT: dict[str, Any] = yaml.safe_load(read_openapi_document())
 SCHEMAS = DOCUMENT["components"]["schemas"]
 
 

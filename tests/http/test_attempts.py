@@ -67,7 +67,9 @@ class Worker:
             keys = fields["keys"]
             plain = stream_frames.AcquireEntry(0, SESSION, 0, keys if keys[1:] else keys[0])
             fields = msgspec.structs.asdict(plain) | fields
-        answered, _, *rest = await self.peer.ask(kind, *map(fields.get, stream_frames.FIELDS[kind]))
+        answered, _, *rest = await self.peer.ask(
+            kind, *map(fields.get, stream_frames.ENTRY_FIELD_NAMES[kind])
+        )
         if answered == numbers.REFUSED:
             return rest[1]
         if answered != numbers.ACQUIRE:
@@ -86,7 +88,7 @@ def node(make_node):
 
 @pytest.fixture(params=["plain", "direct", "stream"])
 async def worker(request, serve, node, monkeypatch):
-    monkeypatch.setattr(connections, "can_answer_directly", lambda: request.param == "direct")
+    monkeypatch.setattr(connections, "can_use_fast_path", lambda: request.param == "direct")
     caller = await serve(node, access=ACCESS)
     worker = Worker(caller)
     if request.param == "stream":

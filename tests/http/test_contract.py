@@ -24,7 +24,7 @@ from holdfast.reading.spelling import hidden
 from holdfast.table import ClosedBy, Ended, Limits, Record
 from holdfast.table.event_log import Kind
 from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
-from holdfast_coordinator.http import create_app, openapi_document, start_http
+from holdfast_coordinator.http import create_app, read_openapi_document, start_http
 
 from .openapi import DOCUMENT, SCHEMAS
 
@@ -42,7 +42,7 @@ def test_the_document_is_valid_openapi_3_1():
 async def test_the_document_is_served_as_it_stands(caller):
     served = await caller.get("/v1/openapi.yaml")
     assert served.headers["Content-Type"].startswith("application/yaml")
-    assert served.raw == openapi_document()
+    assert served.raw == read_openapi_document()
 
 
 async def test_every_route_is_described_and_every_description_is_a_route(node):

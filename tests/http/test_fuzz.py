@@ -106,7 +106,7 @@ def understood(name: str, data: bytes, *, msgpack: bool) -> Any:
         problem = raised
     assert problem.code is wire.Code.BAD_REQUEST
     assert problem.field is not None
-    assert len(problem_responses.response(problem).body or b"") < 4_000  # type: ignore[arg-type]
+    assert len(problem_responses.build_error_response(problem).body or b"") < 4_000  # type: ignore[arg-type]
     return None
 
 

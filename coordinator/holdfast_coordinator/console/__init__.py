@@ -18,8 +18,8 @@ from aiohttp import hdrs, web
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-FIRST: Final = "index.html"
-MEDIA: Final = {
+INDEX_FILE: Final = "index.html"
+CONTENT_TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -28,10 +28,10 @@ MEDIA: Final = {
 }
 """Content type by file extension; files with other extensions are not served."""
 
-ICON: Final = "icon.svg"
+ICON_FILE: Final = "icon.svg"
 """The image that the console loads from other nodes to test whether they are reachable."""
 
-POLICY: Final = "; ".join(
+CONTENT_SECURITY_POLICY: Final = "; ".join(
     (
         "default-src 'none'",
         "script-src 'self'",
@@ -46,7 +46,7 @@ POLICY: Final = "; ".join(
 )
 """The Content-Security-Policy that blocks script and markup injection even if the console has a bug."""
 
-_HEADERS: Final = {
+_RESPONSE_HEADERS: Final = {
     "X-Frame-Options": "DENY",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -57,16 +57,16 @@ _HEADERS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class File:
+class StaticFile:
     """A console file held in memory with its gzipped form, content type and ETag."""
 
     body: bytes
-    packed: bytes
-    media: str
-    tag: str
+    gzipped: bytes
+    content_type: str
+    etag: str
 
 
-class ConsoleFiles:
+class ConsoleHandlers:
     """HTTP handlers that serve the web console's static files from memory.
 
     `nodes` returns the URLs of the cluster's nodes, from which the page may load images.
@@ -75,47 +75,47 @@ class ConsoleFiles:
     def __init__(self, nodes: Callable[[], Iterable[str]]) -> None:
         self._nodes = nodes
         self._files = {
-            each.name: _file(each.name, each.read_bytes())
+            each.name: _prepare_static_file(each.name, each.read_bytes())
             for each in importlib.resources.files(__package__).joinpath("static").iterdir()
-            if each.name.rpartition(".")[2] in MEDIA
+            if each.name.rpartition(".")[2] in CONTENT_TYPES
         }
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes of the web console."""
         return [
-            web.get("/", _to_the_page),
-            web.get("/ui", _to_the_page),
-            web.get("/ui/", self.serve),
-            web.get("/ui/{file}", self.serve),
+            web.get("/", _redirect_to_console),
+            web.get("/ui", _redirect_to_console),
+            web.get("/ui/", self.serve_file),
+            web.get("/ui/{file}", self.serve_file),
         ]
 
-    async def serve(self, request: web.Request) -> web.Response:
+    async def serve_file(self, request: web.Request) -> web.Response:
         """Serve a static file with security headers, ETag validation and optional gzip encoding."""
-        name = request.match_info.get("file", FIRST)
+        name = request.match_info.get("file", INDEX_FILE)
         file = self._files.get(name)
         if file is None:
             raise web.HTTPNotFound
         images = " ".join(("img-src 'self'", *self._nodes()))
         headers = {
-            **_HEADERS,
-            "Content-Security-Policy": f"{POLICY}; {images}",
-            "Cross-Origin-Resource-Policy": "cross-origin" if name == ICON else "same-origin",
-            "Content-Type": file.media,
-            "ETag": file.tag,
+            **_RESPONSE_HEADERS,
+            "Content-Security-Policy": f"{CONTENT_SECURITY_POLICY}; {images}",
+            "Cross-Origin-Resource-Policy": "cross-origin" if name == ICON_FILE else "same-origin",
+            "Content-Type": file.content_type,
+            "ETag": file.etag,
         }
-        if request.headers.get(hdrs.IF_NONE_MATCH) == file.tag:
+        if request.headers.get(hdrs.IF_NONE_MATCH) == file.etag:
             return web.Response(status=304, headers=headers)
         if "gzip" not in request.headers.get(hdrs.ACCEPT_ENCODING, ""):
             return web.Response(body=file.body, headers=headers)
-        return web.Response(body=file.packed, headers=headers | {"Content-Encoding": "gzip"})
+        return web.Response(body=file.gzipped, headers=headers | {"Content-Encoding": "gzip"})
 
 
-async def _to_the_page(request: web.Request) -> web.Response:
+async def _redirect_to_console(request: web.Request) -> web.Response:
     """Redirect to the console with a relative URL, because a proxy may serve the node under a path prefix."""
     return web.Response(status=307, headers={"Location": "ui/", "Cache-Control": "no-store"})
 
 
-def _file(name: str, body: bytes) -> File:
+def _prepare_static_file(name: str, body: bytes) -> StaticFile:
     digest = hashlib.blake2b(body, digest_size=12).hexdigest()
-    packed = gzip.compress(body, 9, mtime=0)
-    return File(body, packed, MEDIA[name.rpartition(".")[2]], f'W/"{digest}"')
+    gzipped = gzip.compress(body, 9, mtime=0)
+    return StaticFile(body, gzipped, CONTENT_TYPES[name.rpartition(".")[2]], f'W/"{digest}"')

@@ -10,7 +10,7 @@ from holdfast_coordinator.http.server.app import (
     HttpServer,
     create_app,
     new_session_id,
-    openapi_document,
+    read_openapi_document,
     start_http,
 )
 from holdfast_coordinator.http.server.metrics import Metrics
@@ -21,6 +21,6 @@ __all__ = [
     "Metrics",
     "create_app",
     "new_session_id",
-    "openapi_document",
+    "read_openapi_document",
     "start_http",
 ]

@@ -47,7 +47,7 @@ HOLD = {"session": SESSION, "token": 1}
 SAID = {"reason": "it hangs", "operator": "Ada"}
 
 # For each call of openapi.yaml: who may make it with this body or query, and how. Written down a second time on purpose: a change
-# of `rights.CALLS` that nobody meant fails here.
+# of `rights.ROUTE_ACCESS_RULES` that nobody meant fails here.
 WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "POST /v1/sessions": (WORKERS, {"json": {"ttl_ms": 10_000}}),
     "POST /v1/sessions/renew": ({"worker"}, {"json": {"session": SESSION}}),
@@ -144,13 +144,13 @@ async def status(caller: Caller, call: str, headers: dict[str, str], **how: Any)
 
 
 def test_every_call_has_a_right_and_is_tried_here():
-    """A route that is added has to be thought about twice: in `rights.CALLS` (or no node starts), and here."""
+    """A route that is added has to be thought about twice: in `rights.ROUTE_ACCESS_RULES` (or no node starts), and here."""
     assert set(DESCRIBED) == set(WHO)
-    assert set(DESCRIBED) <= set(rights.CALLS)
+    assert set(DESCRIBED) <= set(rights.ROUTE_ACCESS_RULES)
 
 
 def test_a_route_without_a_right_is_not_served(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(rights.CALLS, "GET /v1/history")
+    monkeypatch.delitem(rights.ROUTE_ACCESS_RULES, "GET /v1/history")
     with pytest.raises(RuntimeError, match="/v1/history"):
         create_app(node)
 
@@ -259,7 +259,7 @@ async def test_the_hash_of_the_state_is_for_administrators(guarded: Caller) -> N
 
 
 def test_without_access_everybody_may_do_everything():
-    for call in rights.CALLS:
+    for call in rights.ROUTE_ACCESS_RULES:
         rights.authorize(EVERYBODY, call, ["any key"])
     assert EVERYBODY.within(Right.READ, "p") == ("p",)
 

@@ -145,7 +145,7 @@ def test_no_two_pairs_of_name_and_session_are_one() -> None:
     names = [identity(name) for name in ("a", "ab", "abc")]
     access = access_of(*names)
     ids = {
-        ownership.session_in_table(who, session)
+        ownership.derive_scoped_session_id(who, session)
         for who in access.identities
         for session in ("c" * 16, "bc" + "c" * 16, "b" + "c" * 16)
     }

@@ -19,8 +19,8 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.limits import TRAIL_BLOCK_RECORDS
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
-from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, Patience
-from holdfast_coordinator.http.stream.watchers import WOKEN_TOGETHER, Watchers
+from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, StreamTimeouts
+from holdfast_coordinator.http.stream.watchers import WAKE_BATCH_SIZE, WatcherRegistry
 
 from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
@@ -213,7 +213,7 @@ async def test_a_watcher_of_a_prefix_sees_the_keys_under_it_and_no_others(caller
 
 async def test_a_quiet_stream_shows_that_it_is_alive_and_where(serve, node):
     """Its comment carries an id: a reader of a quiet prefix resumes after what happened elsewhere."""
-    caller = await serve(node, patience=Patience(heartbeat_seconds=0.01))
+    caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with watching(caller, prefix="quiet/") as watch:
         await watch.next()
         await _cycle(node, "loud/1")
@@ -304,7 +304,7 @@ async def test_many_watchers_are_all_woken_although_a_turn_of_the_loop_wakes_onl
     serve, node, monkeypatch
 ):
     """Each has both events, however many groups they are woken in."""
-    monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WOKEN_TOGETHER", 10)
+    monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WAKE_BATCH_SIZE", 10)
     caller = await serve(node)
     async with contextlib.AsyncExitStack() as streams:
         watches = [await streams.enter_async_context(watching(caller)) for _ in range(25)]
@@ -345,14 +345,16 @@ async def test_a_crowd_that_is_far_behind_is_read_to_one_at_a_time(caller, node,
 
 async def test_who_waits_in_vain_is_not_remembered(node):
     """A quiet cluster for a year: nothing grows with each comment line that is sent meanwhile."""
-    watchers = Watchers(node)
-    watchers.enter(1)
+    watchers = WatcherRegistry(node)
+    watchers.register(1)
     last = node.machine.event_log.last_revision
-    waiting = [asyncio.ensure_future(watchers.grown(last)) for _ in range(WOKEN_TOGETHER + 1)]
+    waiting = [
+        asyncio.ensure_future(watchers.wait_for_events(last)) for _ in range(WAKE_BATCH_SIZE + 1)
+    ]
     await asyncio.sleep(0)
     waiting[0].cancel()
     await asyncio.wait([waiting[0]])
-    assert len(watchers._waiting) == WOKEN_TOGETHER
+    assert len(watchers._waiting) == WAKE_BATCH_SIZE
     watchers.stop()
     await asyncio.wait_for(asyncio.gather(*waiting[1:]), WAIT_SECONDS)
     assert not watchers._waiting
@@ -421,8 +423,8 @@ async def _fill(node: FakeNode, metrics: Observed) -> None:
 async def test_a_reader_that_is_too_slow_is_told_so_when_it_reads_at_last(serve, node):
     """What it was sent before is whole and in order; then comes the reason, and the end."""
     metrics = Observed()
-    patience = Patience(slow_reader_seconds=1.5)
-    caller = await serve(node, metrics=metrics, patience=patience)
+    timeouts = StreamTimeouts(slow_reader_seconds=1.5)
+    caller = await serve(node, metrics=metrics, timeouts=timeouts)
     async with _deaf(caller) as connection:
         await _fill(node, metrics)
         data = await _read_to_the_end(connection)
@@ -439,7 +441,7 @@ async def test_a_reader_that_never_reads_is_cut_off_and_costs_nothing_more(serve
     """It does not even take the reason. Its connection, and what is buffered for it, do not stay."""
     metrics = Observed()
     # After three times as long the kernel ends the connection, also if this process has stood still: then nobody is told why.
-    caller = await serve(node, metrics=metrics, patience=Patience(slow_reader_seconds=0.5))
+    caller = await serve(node, metrics=metrics, timeouts=StreamTimeouts(slow_reader_seconds=0.5))
     async with _deaf(caller) as connection:
         await _fill(node, metrics)
         await asyncio.wait_for(metrics.left.wait(), WAIT_SECONDS)
@@ -466,7 +468,7 @@ async def test_a_reader_whose_machine_is_gone_is_noticed_by_the_kernel(caller, m
 
 async def test_a_slow_reader_holds_up_nobody(serve, node):
     """Others have every event long before the slow one is given up."""
-    caller = await serve(node, patience=Patience(slow_reader_seconds=3_600))
+    caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=3_600))
     async with _deaf(caller), watching(caller) as watch:
         await watch.next()
         filling = asyncio.ensure_future(_cycles_of_long_keys(node))

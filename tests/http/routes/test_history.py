@@ -15,7 +15,7 @@ from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS
 from holdfast.table.limits import TRAIL_BLOCK_RECORDS
 from holdfast_coordinator.http.routes import history
-from holdfast_coordinator.http.server.time_slices import Turns
+from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 
 from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
@@ -246,8 +246,8 @@ async def test_what_is_dropped_while_somebody_reads_an_export_is_sent_all_the_sa
 async def test_an_export_leaves_the_loop_to_others_between_its_blocks(worker, node, monkeypatch):
     """A heartbeat that waits for a whole event log is late, however fast the reader is. Here every piece takes more than its
     share."""
-    spend = Turns.spend
-    monkeypatch.setattr(Turns, "spend", lambda turns, _: spend(turns, 1.0))
+    spend = TimeSliceScheduler.charge_time
+    monkeypatch.setattr(TimeSliceScheduler, "charge_time", lambda turns, _: spend(turns, 1.0))
     await _many(worker, node)
     turns, turns_at_piece = 0, []
 

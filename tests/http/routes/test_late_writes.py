@@ -8,7 +8,10 @@ import pytest
 
 import holdfast
 from holdfast.fencing import MemoryGuard, Stale
-from holdfast_coordinator.http.routes.late_writes import KEPT_MAX, SHOWN_MAX
+from holdfast_coordinator.http.routes.late_writes import (
+    REPORTS_PER_RESPONSE_MAX,
+    STORED_REPORTS_MAX,
+)
 
 from ..access import access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
 
@@ -71,11 +74,13 @@ async def test_a_report_that_reaches_nobody_changes_nothing(nodes, unused_tcp_po
 
 
 async def test_a_node_keeps_the_latest_reports(caller):
-    for fence in range(1, KEPT_MAX + 2):
-        body = {"key": f"k{fence % 2}", "fence": fence, "highest": KEPT_MAX + 2}
+    for fence in range(1, STORED_REPORTS_MAX + 2):
+        body = {"key": f"k{fence % 2}", "fence": fence, "highest": STORED_REPORTS_MAX + 2}
         assert (await caller.post("/v1/locks/late-write", body)).body == {"noted": True}
     seen = await fences_seen(caller, "top")
-    assert [fence for _, fence, _ in seen] == list(range(KEPT_MAX + 2 - SHOWN_MAX, KEPT_MAX + 2))
+    assert [fence for _, fence, _ in seen] == list(
+        range(STORED_REPORTS_MAX + 2 - REPORTS_PER_RESPONSE_MAX, STORED_REPORTS_MAX + 2)
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import structlog.testing
 import yaml
 
 from holdfast_coordinator.config import HttpLimits
-from holdfast_coordinator.http import Metrics, openapi_document, start_http
+from holdfast_coordinator.http import Metrics, read_openapi_document, start_http
 
 
 def _post(path: str, body: object) -> bytes:
@@ -112,7 +112,7 @@ async def test_the_description_names_the_metrics_and_no_others(serve, node):
     text = (await caller.get("/metrics")).raw.decode()
     shown = set(re.findall(r"^# TYPE holdfast_(\w+) (?!unknown)", text, re.MULTILINE))
     shown = {name for name in shown if not name.endswith("_created")}
-    described = yaml.safe_load(openapi_document())["paths"]["/metrics"]["get"]["description"]
+    described = yaml.safe_load(read_openapi_document())["paths"]["/metrics"]["get"]["description"]
     labels = {"holdfast_", "taken", "failed", "superseded", "delay", "in_doubt", "done"}
     assert set(re.findall(r"`(\w+)`", described)) - labels == shown
 

@@ -32,7 +32,7 @@ def clock() -> Clock:
 
 def _refused(rates: Rates, *keys: str, owner: str | None = None) -> Problem | None:
     try:
-        rates.ask(keys, owner)
+        rates.consume_token(keys, owner)
     except Problem as problem:
         return problem
     return None

@@ -15,7 +15,7 @@ from holdfast.protocol import stream_wire as numbers
 from holdfast.table.outcomes import Withdrawn
 from holdfast_coordinator.config import Rate
 from holdfast_coordinator.http import Metrics
-from holdfast_coordinator.http.server.chunked_response import Patience
+from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import connection as stream_connection
 from holdfast_coordinator.http.stream import endpoint as stream
 from holdfast_coordinator.node.types import Unknown
@@ -291,7 +291,7 @@ async def test_a_lost_lease_is_pushed(caller, peer, node):
 
 async def test_a_session_that_was_closed_makes_room_for_another(peer, node, monkeypatch):
     """A client may have many, one after the other."""
-    monkeypatch.setattr(stream_connection, "SESSIONS_TOLD_MAX", 1)
+    monkeypatch.setattr(stream_connection, "TRACKED_SESSIONS_MAX", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(numbers.CLOSE, 2, SESSION)
     await peer.ask(numbers.OPEN, 3, OTHER, 10_000)
@@ -342,7 +342,7 @@ async def test_a_watch_tells_what_happens_under_its_prefix(caller, peer):
 
 async def test_a_quiet_watch_is_told_how_far_the_node_has_looked(serve, node):
     """From time to time, whether anything happened elsewhere or not; no room is needed for it."""
-    caller = await serve(node, patience=Patience(heartbeat_seconds=0.01))
+    caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with connected(caller) as peer, connected(caller) as watcher:
         await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
         assert await watcher.ask(numbers.WATCH, 7, "a/", None, 1) == [numbers.WATCH, 7, 0, 1]
@@ -375,17 +375,17 @@ async def test_a_watch_that_ends_while_nothing_is_taken_ends_nothing_else(
 
     protocols: list[Any] = []
 
-    class Observed(stream_connection.Connection):
+    class Observed(stream_connection.StreamConnection):
         async def run(self) -> None:
             protocols.append(self._request.protocol)
             await super().run()
 
-        async def _drained(self) -> bool:
+        async def _wait_for_drain(self) -> bool:
             waiting.put_nowait(self)
-            return await super()._drained()
+            return await super()._wait_for_drain()
 
-    monkeypatch.setattr(stream, "Connection", Observed)
-    monkeypatch.setattr(stream_connection, "UNSENT_HIGH_BYTES", 0)
+    monkeypatch.setattr(stream, "StreamConnection", Observed)
+    monkeypatch.setattr(stream_connection, "SEND_BUFFER_HIGH_WATER_BYTES", 0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         for call in (7, 8):
@@ -492,7 +492,7 @@ async def test_watches_are_few_and_end_with_their_connection(caller, peer, node)
 
 async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypatch):
     """A connection breaks while an acquire waits; asked for again on another one, under the same request id, it has its place."""
-    monkeypatch.setattr(stream_connection, "RESUME_SECONDS", 50.0)
+    monkeypatch.setattr(stream_connection, "RECONNECT_GRACE_SECONDS", 50.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     async with connected(caller) as first:
@@ -510,7 +510,7 @@ async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypa
 
 async def test_who_does_not_come_back_is_withdrawn(caller, peer, node, monkeypatch):
     """After a while that is short beside a lease, so that nobody is granted to a dead client for long."""
-    monkeypatch.setattr(stream_connection, "RESUME_SECONDS", 0.0)
+    monkeypatch.setattr(stream_connection, "RECONNECT_GRACE_SECONDS", 0.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     async with connected(caller) as other:
@@ -542,7 +542,7 @@ async def test_a_node_that_stops_says_so(caller, node, serve):
 
 async def test_a_client_that_reads_nothing_is_cut_off(node, serve):
     """What is on its way to it is bounded, and so is the time that it gets."""
-    caller = await serve(node, patience=Patience(slow_reader_seconds=0.05))
+    caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=0.05))
     _reader, writer = await asyncio.open_connection("127.0.0.1", caller.port, limit=1024)
     handshake = (
         f"GET {numbers.STREAM_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

@@ -65,7 +65,7 @@ def test_the_bytes_are_what_the_lines_above_them_say():
 
 def test_every_kind_is_in_the_tables_with_all_its_fields():
     """A field that is added must be told here."""
-    for kind, fields in stream_frames.FIELDS.items():
+    for kind, fields in stream_frames.ENTRY_FIELD_NAMES.items():
         row = re.findall(rf"^\| {kind} \| `\[{kind}, (.*?)\]` \|", PAGE, re.MULTILINE)[0]
         names = [each.partition("=")[0] for each in row.split(", ")]
         assert names == [{"names": "keys"}.get(each, each) for each in fields]
@@ -82,11 +82,11 @@ KINDS = {
 
 def test_the_bounds_of_the_page_are_those_of_the_node():
     """Numbers in prose grow old."""
-    assert f"for {stream_connection.RESUME_SECONDS:g} s after" in PROSE
-    assert f"{stream_connection.UNSENT_HIGH_BYTES // 1024} KiB are unread" in PROSE
-    assert f"if {stream_connection.UNSENT_MAX_BYTES // 1024**2} MiB have gathered" in PROSE
-    assert f"silent for {stream.SILENCE_SECONDS:g} s" in PROSE
-    assert f"first {stream_connection.SESSIONS_TOLD_MAX:,} sessions" in PROSE
+    assert f"for {stream_connection.RECONNECT_GRACE_SECONDS:g} s after" in PROSE
+    assert f"{stream_connection.SEND_BUFFER_HIGH_WATER_BYTES // 1024} KiB are unread" in PROSE
+    assert f"if {stream_connection.SEND_BUFFER_MAX_BYTES // 1024**2} MiB have gathered" in PROSE
+    assert f"silent for {stream.IDLE_PING_SECONDS:g} s" in PROSE
+    assert f"first {stream_connection.TRACKED_SESSIONS_MAX:,} sessions" in PROSE
     codes = (numbers.CLOSE_GOING_AWAY, numbers.CLOSE_PROTOCOL, numbers.CLOSE_TOO_BIG)
     assert all(f"\n| {code} | " in PAGE for code in codes)
     assert {Code.OVERLOADED.value, Code.NO_LEADER.value} <= set(re.findall(r"`(\w+)`", PAGE))

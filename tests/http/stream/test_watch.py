@@ -12,7 +12,7 @@ import holdfast
 from holdfast.connection.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Acquire, Machine, OpenSession, Release
-from holdfast_coordinator.http.server.chunked_response import Patience
+from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ async def test_a_watch_goes_on_at_another_node_without_gap_or_repeat(node, serve
 
 async def test_a_quiet_watch_knows_how_far_its_node_has_looked(node, serve):
     """So that it may go on elsewhere, later, although what follows its last event is not kept any more."""
-    caller = await serve(node, patience=Patience(heartbeat_seconds=0.01))
+    caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf, hf.watch("quiet/") as watch:
         waiting = asyncio.ensure_future(anext(watch))
         await happen(node, "loud", times=5)
@@ -120,7 +120,7 @@ async def test_a_slow_reader_holds_up_nobody(caller, node):
 @pytest.mark.parametrize("how", ["closed", "cancelled", "forgotten"])
 async def test_a_watch_that_nobody_wants_any_more_ends_at_the_node(node, serve, how):
     """Also if it was never closed: `async for` closes nothing. The connection stays."""
-    caller = await serve(node, patience=Patience(heartbeat_seconds=0.01))
+    caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf:
         watch = hf.watch()
         await watch.begin()
@@ -185,14 +185,14 @@ async def test_more_watches_than_a_connection_takes_are_requests_of_their_own(ca
 
 async def test_an_older_node_is_watched_by_a_request(caller, node, monkeypatch):
     """It would not say how far it has looked, and a quiet watch could not go on elsewhere."""
-    hello = stream_frames.hello
+    hello = stream_frames.build_greeting
 
     def older(*of: Any) -> list[Any]:
         kind, call, told = hello(*of)
         del told["heartbeat_ms"]
         return [kind, call, told]
 
-    monkeypatch.setattr(stream_frames, "hello", older)
+    monkeypatch.setattr(stream_frames, "build_greeting", older)
     async with holdfast.connect(caller.url) as hf:
         async with hf.watch() as watch, hf.lock("k"):
             assert await take(watch, 1) == [1]

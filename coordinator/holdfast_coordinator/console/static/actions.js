@@ -1,17 +1,17 @@
-// What an operator can do, and what is said before: what will happen, what it cannot do, and afterwards what has happened. Each names
-// the hold that is meant by its token, so that doing it again never strikes the next holder.
-import { ask } from "./api.js";
+// Operator actions, with the texts of their confirmation dialogs. Each action identifies a hold by its token,
+// so a retry never affects the next holder.
+import { callApi } from "./api.js";
 import { code, p } from "./elements.js";
-import { key } from "./parts.js";
-import { counted, who } from "./words.js";
+import { key } from "./components.js";
+import { pluralize, formatOwner } from "./format.js";
 
-const STALE =
-  "It cannot stop what the old holder is writing. Only the system that it writes to can, by refusing old fences. If yours does not compare fences, stop the old process first.";
+const STALE_WRITES_WARNING =
+  "This does not stop the old holder's writes. Only the system that it writes to can, by rejecting stale fencing tokens. If yours does not check them, stop the old process first.";
 
-// { heading, will: [sentences], cannot: [sentences], verb, run(reason, operator, tell, values) => [what has happened] }
+// An action is { heading, will: [effects], cannot: [caveats], verb, run(reason, operator, report, values) => [results] }.
 // Optional: `label` of the button that opens it, further `fields` whose `values` go to `run`, and an `example` of a reason.
 export function forceRelease(lock, holder) {
-  const name = who(holder);
+  const name = formatOwner(holder);
   const next = lock.waiters[0];
   const all = holder.limit === null && holder.mode === "shared" && lock.holders.length > 1;
   return {
@@ -19,67 +19,67 @@ export function forceRelease(lock, holder) {
     heading: ["End the hold of ", key(lock.key), " by force"],
     will: [
       all
-        ? `All ${counted(lock.holder_count ?? lock.holders.length, "shared hold")} of it end now, because they share one fence.`
+        ? `All ${pluralize(lock.holder_count ?? lock.holders.length, "shared hold")} of this lock end now, because they share one fence.`
         : `The hold of ${name} (token ${holder.token}) ends now.`,
       next
-        ? `${who(next)} is next and gets the lock, unless the old holder wanted it closed after such an end.`
-        : "The lock is free, unless the old holder wanted it closed after such an end.",
+        ? `${formatOwner(next)} is next and gets the lock, unless the old holder set on_unclean to close the key.`
+        : "The lock is free, unless the old holder set on_unclean to close the key.",
       "If the hold is an attempt of once(), the attempt's key is left in doubt.",
-      `${name} is told at its next renewal.`,
+      `${name} is notified at its next lease renewal.`,
     ],
-    cannot: [STALE],
+    cannot: [STALE_WRITES_WARNING],
     verb: "End the hold",
     run: async (reason, operator) => {
-      const { floor } = await ask("locks/force-release", { key: lock.key, token: holder.token, reason, operator });
-      return ended(floor);
+      const { floor } = await callApi("locks/force-release", { key: lock.key, token: holder.token, reason, operator });
+      return describeRelease(floor);
     },
   };
 }
 
-const ended = (floor) => [
+const describeRelease = (floor) => [
   "The hold has ended.",
-  ["The system that the old holder writes to has to refuse every fence below ", code(floor), ". A payment ledger of Holdfast is told with ", code("holdfast force --ledger"), "; the next holder's first write tells it too."],
+  ["The system that the old holder writes to has to refuse every fence below ", code(floor), ". For a Holdfast payment ledger, run ", code("holdfast force --ledger"), "; the next holder's first write has the same effect."],
 ];
 
 export function endHolds(session) {
-  const name = who(session);
+  const name = formatOwner(session);
   return {
     heading: `End all that ${name} holds by force`,
     will: [
-      `${counted(session.hold_count, "hold")} of it end one after the other. The next requests for them are granted.`,
-      `${name} is told at its next renewal. Its session stays open: it can ask for locks again. To prevent that, stop its process.`,
+      `${pluralize(session.hold_count, "hold")} of this session will be ended one by one, and the locks go to the next waiters.`,
+      `${name} is notified at its next lease renewal. Its session stays open: it can acquire locks again. To prevent that, stop its process.`,
     ],
-    cannot: [STALE],
+    cannot: [STALE_WRITES_WARNING],
     verb: "End all of them",
-    run: async (reason, operator, tell) => {
-      const said = { reason, operator };
+    run: async (reason, operator, report) => {
+      const auditFields = { reason, operator };
       let done = 0;
-      let floor = Infinity; // what is granted from now on has a token above it, and stays
+      let floor = Infinity; // holds granted after the first release have higher tokens and are kept
       for (;;) {
-        const { sessions } = await ask("sessions/read", { session_ref: session.session_ref });
+        const { sessions } = await callApi("sessions/read", { session_ref: session.session_ref });
         const holds = (sessions[0]?.holds ?? []).filter((hold) => hold.keys.length > 0 && hold.token < floor);
-        if (holds.length === 0) return [`${counted(done, "hold")} ended.`];
+        if (holds.length === 0) return [`${pluralize(done, "hold")} ended.`];
         for (const { keys, token } of holds) {
-          floor = Math.min(floor, await floorOf({ key: keys[0], token, ...said }));
+          floor = Math.min(floor, await forceReleaseHold({ key: keys[0], token, ...auditFields }));
           done += 1;
-          tell(`${counted(done, "hold")} ended…`);
+          report(`${pluralize(done, "hold")} ended…`);
         }
       }
     },
   };
 }
 
-// Ends one hold. One that has ended meanwhile is as good as ended.
-async function floorOf(body) {
+// Force-release one hold and return the new fence floor, or Infinity if the hold has already ended.
+async function forceReleaseHold(body) {
   try {
-    return (await ask("locks/force-release", body)).floor;
+    return (await callApi("locks/force-release", body)).floor;
   } catch (problem) {
     if (problem.code === "not_held") return Infinity;
     throw problem;
   }
 }
 
-const OPENS = {
+const REOPEN_EFFECTS = {
   in_doubt: "The next request gets the lock and runs the work again; a once() function does so without calling recover. If the work was done, it happens twice.",
   delay: "The key opens now and the next request runs the work again, although late writes of the last holder may still arrive.",
   done: "The result is deleted. The next request gets the lock and runs the work again.",
@@ -91,12 +91,12 @@ const DAY_MS = 86_400_000;
 const reopen = (closed) => ({
   label: "Resolve as not done…",
   heading: ["Resolve ", key(closed.key), " as not done"],
-  will: [OPENS[closed.by]],
+  will: [REOPEN_EFFECTS[closed.by]],
   cannot: ["It does not undo or finish anything that the last holder has begun."],
   example: "the provider has no charge",
   verb: "Resolve and reopen",
   run: async (reason, operator) => {
-    const { resolved } = await ask("locks/resolve", { key: closed.key, token: closed.token, reason, operator });
+    const { resolved } = await callApi("locks/resolve", { key: closed.key, token: closed.token, reason, operator });
     return [resolved ? "The key is open. The next request runs the work again." : UNCHANGED];
   },
 });
@@ -114,7 +114,7 @@ export const markDone = (hold) => ({
   example: "the provider has the charge",
   verb: "Store the result",
   run: async (reason, operator, _, { result, days }) => {
-    const { resolved } = await ask("locks/resolve", { key: hold.key, token: hold.token, reason, operator, result, retain_ms: days * DAY_MS });
+    const { resolved } = await callApi("locks/resolve", { key: hold.key, token: hold.token, reason, operator, result, retain_ms: days * DAY_MS });
     if (!resolved) return [UNCHANGED];
     const done = "The key is done. Requests get the result instead of running the work.";
     return isJson(result) ? [done] : [done, "The result is not JSON: a once() function can read it only if it returns str. Otherwise, correct the result."];
@@ -135,11 +135,11 @@ export const resolutions = (closed) => [reopen(closed), markDone(closed)];
 
 export const stepDown = (cluster) => ({
   heading: "Transfer the leadership",
-  will: [`${cluster.leader} has the most advanced of the other nodes lead. Callers are delayed for some milliseconds, and none is refused for it.`],
+  will: [`${cluster.leader} transfers leadership to the most up-to-date follower. Requests are delayed by a few milliseconds; none fail.`],
   cannot: ["It does not free a lock whose holder hangs."],
   verb: "Transfer it",
   run: async (reason, operator) => {
-    const { leader } = await ask("cluster/step-down", { reason, operator });
+    const { leader } = await callApi("cluster/step-down", { reason, operator });
     return [`${leader} leads now.`];
   },
 });

@@ -1,46 +1,46 @@
-// Calls of the API that this node serves beside the page (/v1/openapi.yaml describes them). The bearer token is kept in this variable
-// alone: it is in no URL and in no storage, and is gone with the page.
-const ANSWER_MS_MAX = 8000;
+// The client for this node's HTTP API (/v1/openapi.yaml). The bearer token is kept only in memory,
+// never in a URL or in browser storage.
+const REQUEST_TIMEOUT_MS = 8000;
 
 let token = null;
 
 export const hasToken = () => token !== null;
-export const useToken = (given) => {
+export const setToken = (given) => {
   token = given;
 };
 
-// The node refused: `code` is that of the problem, `message` its sentence.
-export class Refused extends Error {
+// An error response from the node, with its error `code` and `message`.
+export class ApiError extends Error {
   constructor(status, problem) {
-    super(problem.detail ?? `the node answered ${status}`);
+    super(problem.detail ?? `the node responded with HTTP status ${status}`);
     this.status = status;
     this.code = problem.code ?? "";
     this.problem = problem;
   }
 }
 
-// There was no answer, so nobody knows whether anything happened.
-export class Silent extends Error {}
+// A request that got no response, so its outcome is unknown.
+export class NoResponseError extends Error {}
 
-// With a body it is a POST.
-export async function ask(path, body) {
+// Send a GET request, or a POST if there is a body, and return the decoded response.
+export async function callApi(path, body) {
   const headers = { Accept: "application/json" };
   if (token !== null) headers.Authorization = `Bearer ${token}`;
-  const request = { headers, cache: "no-store", signal: AbortSignal.timeout(ANSWER_MS_MAX) };
+  const request = { headers, cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
   if (body !== undefined) {
     headers["Content-Type"] = "application/json";
     Object.assign(request, { method: "POST", body: JSON.stringify(body) });
   }
-  let response, answer;
+  let response, payload;
   try {
     response = await fetch(`../v1/${path}`, request);
-    answer = await response.json();
+    payload = await response.json();
   } catch (error) {
-    throw new Silent("the node does not answer", { cause: error });
+    throw new NoResponseError("the node is not responding", { cause: error });
   }
-  if (!response.ok) throw new Refused(response.status, answer);
-  return answer;
+  if (!response.ok) throw new ApiError(response.status, payload);
+  return payload;
 }
 
-// As this node knows it, also without a leader. The answer says how old that is.
-export const look = (path, body) => ask(`${path}?consistency=local`, body);
+// Read this node's local state, which works without a leader. The response reports its staleness.
+export const readLocal = (path, body) => callApi(`${path}?consistency=local`, body);

@@ -1,4 +1,4 @@
-// Elements as functions: `p({ class: "note" }, "text")`. What is given as text becomes a text node. Nothing here reads markup.
+// Element constructors, as in `p({ class: "note" }, "text")`. Strings become text nodes and are never parsed as markup.
 import { h, isValidElement } from "./preact.mjs";
 
 const isProperties = (first) =>

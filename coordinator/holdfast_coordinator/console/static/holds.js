@@ -1,42 +1,42 @@
-// The last holds of one lock, from its history, which is read from the end.
-import { look } from "./api.js";
+// Reconstructs a lock's recent holds from the end of its history.
+import { readLocal } from "./api.js";
 
-const KEPT = 100;
-const ENOUGH = 20;
-const SPANS = [2_000, 20_000, Infinity]; // revisions of all locks, from the last one back
+const HOLDS_MAX = 100;
+const HOLDS_WANTED = 20;
+const SPANS = [2_000, 20_000, Infinity]; // how many revisions to search back, in successive attempts
 const PAGE = 1000;
 const END = Number.MAX_SAFE_INTEGER;
 
-// { records, last, first, late }. `late`: refused late writes. `before`: what was known, which is gone on from.
-export async function historyOf(key, before) {
+// Return { records, last, first, late }, continuing from the previous result `before`. `late` lists rejected late writes.
+export async function loadHistory(key, before) {
   if (before) {
-    const { records, last, late } = await readOn(key, before.last);
-    return { ...before, records: [...before.records, ...records].slice(-2 * KEPT), last, late };
+    const { records, last, late } = await readRecordsAfter(key, before.last);
+    return { ...before, records: [...before.records, ...records].slice(-2 * HOLDS_MAX), last, late };
   }
   const { last_revision: last, first_revision: first } = await page(key, END);
   for (const span of SPANS) {
     const after = Math.max(first - 1, last - span, 0);
-    const found = await readOn(key, after);
-    if (found.records.length >= 2 * ENOUGH || after <= first)
-      return { ...found, records: found.records.slice(-2 * KEPT), first };
+    const found = await readRecordsAfter(key, after);
+    if (found.records.length >= 2 * HOLDS_WANTED || after <= first)
+      return { ...found, records: found.records.slice(-2 * HOLDS_MAX), first };
   }
 }
 
-const page = (key, after) => look("history/read", { key, after, limit: PAGE });
+const page = (key, after) => readLocal("history/read", { key, after, limit: PAGE });
 
-async function readOn(key, after) {
+async function readRecordsAfter(key, after) {
   let records = [];
   for (;;) {
     const { records: more, next, last_revision: last, late_writes: late } = await page(key, after);
-    records = [...records, ...more].slice(-2 * KEPT);
+    records = [...records, ...more].slice(-2 * HOLDS_MAX);
     if (next === null) return { records, last, late };
     after = next;
   }
 }
 
 // Newest first: { token, owner, context, began, ended, end, held, waited, operator, reason, late }; `began` and `end` in Unix
-// milliseconds, `late` its late write that was refused.
-export function holdsOf({ records, late }) {
+// milliseconds; `late` is the holder's rejected late write.
+export function extractHolds({ records, late }) {
   const holds = new Map();
   let markedDone; // An operator's result has a token without a hold. What happens to it is shown with the hold that it settled.
   for (const record of records) {
@@ -63,4 +63,4 @@ export function holdsOf({ records, late }) {
 }
 
 // How the hold that closed a key ended. A release closes a key only if the hold failed.
-export const endOfClosure = ({ ended }) => (ended === "released" ? "failed" : ended);
+export const getClosureCause = ({ ended }) => (ended === "released" ? "failed" : ended);

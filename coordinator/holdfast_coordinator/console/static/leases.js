@@ -1,12 +1,12 @@
-// Whether the holder of a lease lives, by when the lease began anew. Clients renew after a third of it.
-const LATE_PART = 0.5; // of the lease: later than this, a renewal is missing
-const HEARD_MS = 30_000; // of a long lease: who was heard of so lately is said to be alive
+// Estimates whether a holder is alive from its last lease renewal. Clients renew after a third of the TTL.
+const OVERDUE_FRACTION = 0.5; // fraction of the TTL after which a renewal is overdue
+const RECENT_RENEWAL_MS = 30_000; // a holder with a long lease counts as alive only if it renewed this recently
 
-// { state, ttl, silent, left }, in milliseconds; `state` is alive, unheard (its lease is long, so nobody can know), late or ended.
-// `passed`: since the node was asked. That says nothing about renewals since, so `state` is that of then.
-export function leaseOf({ ttl_ms: ttl, remaining_ms: remaining }, passed = 0) {
-  const then = ttl - remaining;
+// Return { state, ttl, silent, left } in milliseconds. `state` is alive, unheard (no renewal is due yet), late or ended.
+// `passed` is the age of the data. Renewals since then are unknown, so that time never makes a holder late.
+export function assessLease({ ttl_ms: ttl, remaining_ms: remaining }, passed = 0) {
+  const sinceRenewal = ttl - remaining;
   const left = Math.max(0, remaining - passed);
-  const state = left === 0 ? "ended" : then > LATE_PART * ttl ? "late" : then > HEARD_MS ? "unheard" : "alive";
-  return { state, ttl, silent: then + passed, left };
+  const state = left === 0 ? "ended" : sinceRenewal > OVERDUE_FRACTION * ttl ? "late" : sinceRenewal > RECENT_RENEWAL_MS ? "unheard" : "alive";
+  return { state, ttl, silent: sinceRenewal + passed, left };
 }

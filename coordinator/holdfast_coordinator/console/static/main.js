@@ -1,134 +1,134 @@
-// The page: which screen is shown, what every screen shows around it, and when it is drawn anew.
+// The console's entry point: routing, polling, and the layout shared by all screens.
 import { h, render } from "./preact.mjs";
-import { access } from "./access.js";
-import { ask, hasToken, look } from "./api.js";
-import { answering } from "./elsewhere.js";
+import { signInForm } from "./sign_in.js";
+import { callApi, hasToken, readLocal } from "./api.js";
+import { findReachableNodes } from "./failover.js";
 import { a, div, header, main, nav, p, span, strong } from "./elements.js";
-import { Feed } from "./feeds.js";
-import { intervening } from "./intervening.js";
-import { badge, notice, trouble } from "./parts.js";
-import { hashOf, routeOf } from "./routes.js";
+import { Poller } from "./poller.js";
+import { actionDialog } from "./action_dialog.js";
+import { badge, notice, errorNotice } from "./components.js";
+import { buildHash, parseRoute } from "./routes.js";
 import * as closed from "./screen_closed.js";
 import * as cluster from "./screen_cluster.js";
 import * as lock from "./screen_lock.js";
 import * as locks from "./screen_locks.js";
 import * as session from "./screen_session.js";
 import * as sessions from "./screen_sessions.js";
-import { counted, duration, moment } from "./words.js";
+import { pluralize, duration, formatTime } from "./format.js";
 
 const SCREENS = { locks, lock, sessions, session, closed, cluster };
 const MENU = { locks: "Locks", sessions: "Sessions", closed: "Closed keys", cluster: "Cluster" };
-const ABOVE = { lock: "locks", session: "sessions" };
+const PARENT_SCREENS = { lock: "locks", session: "sessions" };
 const STATUS_EVERY_MS = 5000;
-const DRAW_EVERY_MS = 1000; // durations go on between two answers
-const OLD_MS = 5000; // a node that is so far behind is said to be cut off
-const ELSEWHERE_AFTER_MS = 3000; // a node that restarts is back by then
-const ELECTION_MS = 1000; // most are over by then
+const DRAW_EVERY_MS = 1000; // keeps durations ticking between responses
+const STALE_MS = 5000; // a node that lags by more is shown as cut off
+const FAILOVER_AFTER_MS = 3000; // long enough for a node to restart
+const ELECTION_MS = 1000; // most leader elections finish within this time
 const TYPING_MS = 250;
 
-const askAgain = () => [feed, status].forEach((each) => each.ask());
+const refreshAll = () => [feed, status].forEach((each) => each.poll());
 const root = document.getElementById("page");
 const page = {
   cluster: null, report: null, findings: [], grantsPerSecond: null,
   action: null,
   open: (action) => change({ action }),
   find: (typed) => {
-    route = { ...route, find: typed }; // at once, because the next drawing writes it into the field
+    route = { ...route, find: typed }; // immediately, because the next render overwrites the input
     clearTimeout(page.typing);
     page.typing = setTimeout(() => {
-      history.replaceState(null, "", hashOf(route.screen, typed));
-      go();
+      history.replaceState(null, "", buildHash(route.screen, typed));
+      navigate();
     }, TYPING_MS);
   },
-  askAgain,
-  // What is shown may be over: say what was, and offer nothing that needs a leader.
-  isOld: () => isSilent(status) || isSilent(feed) || behind() > OLD_MS,
+  refreshAll,
+  // Whether the data may be stale; screens then offer no action that needs a leader.
+  isStale: () => isSilent(status) || isSilent(feed) || stalenessMs() > STALE_MS,
 };
-let route = routeOf(location.hash);
-let feed, status, elsewhere = [];
+let route = parseRoute(location.hash);
+let feed, status, reachableNodes = [];
 
 const change = (what) => {
   Object.assign(page, what);
   draw();
 };
 
-// -- what is asked ------------------------------------------------------------------------------------------------------------
+// Polling
 
-function begin() {
+function startPolling() {
   feed?.stop();
   status?.stop();
-  status = new Feed(loadStatus, STATUS_EVERY_MS, told);
-  go();
+  status = new Poller(loadStatus, STATUS_EVERY_MS, onStatusUpdate);
+  navigate();
 }
 
-function go() {
+function navigate() {
   clearTimeout(page.typing);
-  const next = routeOf(location.hash);
+  const next = parseRoute(location.hash);
   const isOther = next.screen !== route.screen || next.name !== route.name;
   route = next;
   const before = isOther ? null : feed?.value;
   feed?.stop();
   const screen = SCREENS[route.screen];
-  feed = new Feed((known) => screen.load(route, known), screen.everyMs, draw, screen.everyMsMax);
+  feed = new Poller((known) => screen.load(route, known), screen.everyMs, draw, screen.everyMsMax);
   if (before) Object.assign(feed, { value: before, at: performance.now() });
   draw();
   if (isOther) showFromTheTop();
 }
 
-// As with a new page: who uses a keyboard or a screen reader goes on at its content, and not at a link that is gone.
+// Move the focus to the new screen's content, for keyboard and screen reader users.
 function showFromTheTop() {
   document.getElementById("content").focus({ preventScroll: true });
   scrollTo(0, 0);
 }
 
 async function loadStatus(before) {
-  const [members, report, { findings }] = await Promise.all([ask("cluster"), ask("cluster/node"), ask("cluster/findings")]);
-  const asked = performance.now();
-  const since = before ? (asked - before.asked) / 1000 : 0;
+  const [members, report, { findings }] = await Promise.all([callApi("cluster"), callApi("cluster/node"), callApi("cluster/findings")]);
+  const loadedAt = performance.now();
+  const since = before ? (loadedAt - before.loadedAt) / 1000 : 0;
   const grants = before ? report.locks.grants_total - before.report.locks.grants_total : 0;
-  return { cluster: members, report, findings, grantsPerSecond: since > 0 ? grants / since : null, asked };
+  return { cluster: members, report, findings, grantsPerSecond: since > 0 ? grants / since : null, loadedAt };
 }
 
-async function told() {
+async function onStatusUpdate() {
   if (status.value) Object.assign(page, status.value);
-  if (page.report?.leader === null) setTimeout(() => status.ask(), ELECTION_MS);
+  if (page.report?.leader === null) setTimeout(() => status.poll(), ELECTION_MS);
   draw();
-  const isLost = status.silentMs > ELSEWHERE_AFTER_MS;
-  elsewhere = isLost ? await answering(others()) : [];
+  const isLost = status.silentMs > FAILOVER_AFTER_MS;
+  reachableNodes = isLost ? await findReachableNodes(otherNodeUrls()) : [];
   // With a token, or with a dialog open, the person chooses: typed text would be lost, and a token is never sent to another address.
-  if (elsewhere.length > 0 && !hasToken() && page.action === null) location.replace(`${elsewhere[0]}/ui/${location.hash}`);
+  if (reachableNodes.length > 0 && !hasToken() && page.action === null) location.replace(`${reachableNodes[0]}/ui/${location.hash}`);
   else if (isLost) draw();
 }
 
-const others = () => page.cluster?.nodes.filter((node) => node.name !== page.cluster.node).map((node) => node.http) ?? [];
+const otherNodeUrls = () => page.cluster?.nodes.filter((node) => node.name !== page.cluster.node).map((node) => node.http) ?? [];
 
-// -- what is shown ------------------------------------------------------------------------------------------------------------
+// Rendering
 
 function draw() {
   const screen = SCREENS[route.screen];
   document.title = `${screen.name(route)} · ${page.cluster?.cluster ?? "Holdfast"}`;
-  const isStranger = [feed, status].some((each) => each?.problem?.code === "unauthenticated");
-  const content = isStranger ? access(hasToken(), begin) : [around(), shown(screen)];
-  render([top(), main({ id: "content", tabindex: -1 }, content), dialogue()], root);
+  const needsSignIn = [feed, status].some((each) => each?.problem?.code === "unauthenticated");
+  const content = needsSignIn ? signInForm(hasToken(), startPolling) : [pageNotices(), screenContent(screen)];
+  render([pageHeader(), main({ id: "content", tabindex: -1 }, content), dialogue()], root);
 }
 
-const dialogue = () => (page.action ? intervening(page.action, () => change({ action: null }), askAgain) : null);
+const dialogue = () => (page.action ? actionDialog(page.action, () => change({ action: null }), refreshAll) : null);
 
-function shown(screen) {
+function screenContent(screen) {
   if (feed.value !== null) return screen.view({ route, value: feed.value, age: feed.age, page });
-  return feed.problem === null ? p({ class: "empty" }, "Asking…") : isSilent(feed) ? null : trouble(feed.problem);
+  return feed.problem === null ? p({ class: "empty" }, "Loading…") : isSilent(feed) ? null : errorNotice(feed.problem);
 }
 
 const isSilent = (one) => one.silentMs > 0;
 
-const top = () =>
+const pageHeader = () =>
   header(
     a({ class: "skip", href: "#content", onClick: skip }, "Skip to the content"),
     a({ class: "mark", href: "#/locks" }, strong("Holdfast"), span({ class: "faint" }, page.cluster?.cluster.replace(/#\d+$/, "") ?? "")),
     nav(
       { "aria-label": "Screens" },
       Object.entries(MENU).map(([screen, words]) =>
-        a({ key: screen, href: hashOf(screen), "aria-current": (ABOVE[route.screen] ?? route.screen) === screen ? "page" : null }, words, marked(screen)),
+        a({ key: screen, href: buildHash(screen), "aria-current": (PARENT_SCREENS[route.screen] ?? route.screen) === screen ? "page" : null }, words, menuBadge(screen)),
       ),
     ),
     div({ class: "state" }, state()),
@@ -139,7 +139,7 @@ function skip(event) {
   document.getElementById("content").focus();
 }
 
-function marked(screen) {
+function menuBadge(screen) {
   const inDoubt = page.report?.locks.in_doubt ?? 0;
   if (screen === "closed" && inDoubt > 0) return span({ class: "count" }, inDoubt, span({ class: "unseen" }, " in doubt"));
   const bad = page.findings.filter((each) => each.severity === "bad").length;
@@ -148,65 +148,65 @@ function marked(screen) {
 }
 
 function state() {
-  if (isSilent(status)) return badge("bad", "no answer");
+  if (isSilent(status)) return badge("bad", "no response");
   if (!page.cluster) return null;
-  return page.report.leader === null || behind() > OLD_MS ? badge("wait", `${page.cluster.node}: old`) : badge("good", `${page.cluster.node}: live`);
+  return page.report.leader === null || stalenessMs() > STALE_MS ? badge("wait", `${page.cluster.node}: stale`) : badge("good", `${page.cluster.node}: live`);
 }
 
-// How old the answer was when the node gave it; null from a node that has not caught up since it started.
-const behind = () => (feed?.value?.age_ms === null ? Infinity : (feed?.value?.age_ms ?? 0));
+// Return the staleness of the last response; infinite if the node has not caught up since it started.
+const stalenessMs = () => (feed?.value?.age_ms === null ? Infinity : (feed?.value?.age_ms ?? 0));
 
-function around() {
-  if (isSilent(status) || isSilent(feed)) return lost();
-  if (behind() > OLD_MS)
+function pageNotices() {
+  if (isSilent(status) || isSilent(feed)) return unreachableNotice();
+  if (stalenessMs() > STALE_MS)
     return notice(
       "wait",
-      p(strong(`${page.cluster?.node ?? "This node"} is cut off. `), old(), " ", route.screen === "cluster" ? null : a({ href: hashOf("cluster") }, "What to do")),
-      p("Other nodes may know more: ", links(others())),
+      p(strong(`${page.cluster?.node ?? "This node"} is cut off. `), describeStaleness(), " ", route.screen === "cluster" ? null : a({ href: buildHash("cluster") }, "What to do")),
+      p("Other nodes may have newer data: ", links(otherNodeUrls())),
     );
-  if (feed.problem && feed.value) return trouble(feed.problem);
-  return [failing(), doubtful()];
+  if (feed.problem && feed.value) return errorNotice(feed.problem);
+  return [healthNotice(), inDoubtNotice()];
 }
 
-function failing() {
+function healthNotice() {
   const [worst] = page.findings;
   if (worst?.severity !== "bad" || route.screen === "cluster") return null;
-  return notice("bad", p(strong(`${worst.check}: `), `${worst.seen}. `, a({ href: hashOf("cluster") }, "What to do")));
+  return notice("bad", p(strong(`${worst.check}: `), `${worst.seen}. `, a({ href: buildHash("cluster") }, "What to do")));
 }
 
-function doubtful() {
+function inDoubtNotice() {
   const inDoubt = page.report?.locks.in_doubt ?? 0;
   if (inDoubt === 0 || route.screen !== "locks") return null;
-  const found = strong(counted(inDoubt, "key is", "keys are"), " in doubt. ");
-  return notice("wait", p(found, `${inDoubt === 1 ? "Its" : "Their"} work may or may not have been done. `, a({ href: hashOf("closed") }, "Show")));
+  const found = strong(pluralize(inDoubt, "key is", "keys are"), " in doubt. ");
+  return notice("wait", p(found, `${inDoubt === 1 ? "Its" : "Their"} work may or may not have been done. `, a({ href: buildHash("closed") }, "Show")));
 }
 
-const old = () =>
-  behind() === Infinity
-    ? "It has heard of no leader since it started, and may know little."
-    : `What you see is ${duration(feed.age + behind())} old. Holds and leases may have ended since.`;
+const describeStaleness = () =>
+  stalenessMs() === Infinity
+    ? "The node has unreachable a leader since it started, so its data may be incomplete."
+    : `What you see is ${duration(feed.age + stalenessMs())} old. Holds and leases may have ended since.`;
 
-const lost = () =>
+const unreachableNotice = () =>
   notice(
     "bad",
-    p(strong(`${page.cluster?.node ?? "This node"} does not answer. `), feed.value ? `What you see is from ${moment(Date.now() - feed.age)}.` : ""),
-    others().length === 0 ? null : elsewhere.length > 0 ? p(`${elsewhere.length > 1 ? "These answer" : "This one answers"}: `, links(elsewhere), hasToken() ? " (you will be asked for your token again)" : "") : p("Looking for another node: ", links(others())),
+    p(strong(`${page.cluster?.node ?? "This node"} is not responding. `), feed.value ? `What you see is from ${formatTime(Date.now() - feed.age)}.` : ""),
+    otherNodeUrls().length === 0 ? null : reachableNodes.length > 0 ? p(`${reachableNodes.length > 1 ? "Reachable nodes" : "Reachable node"}: `, links(reachableNodes), hasToken() ? " (you will be asked for your token again)" : "") : p("Looking for another node: ", links(otherNodeUrls())),
   );
 
 const links = (addresses) =>
   addresses.map((address) => [a({ key: address, href: `${address}/ui/${location.hash}` }, address), " "]);
 
-// -- keys ---------------------------------------------------------------------------------------------------------------------
+// Keyboard shortcuts
 
-function pressed(event) {
+function onKeyDown(event) {
   if (event.key !== "/" || event.target.matches("input, textarea") || page.action) return;
   event.preventDefault();
   const find = document.getElementById("find");
   if (find) find.select();
-  else location.hash = hashOf("locks");
+  else location.hash = buildHash("locks");
 }
 
-addEventListener("hashchange", go);
-addEventListener("keydown", pressed);
+addEventListener("hashchange", navigate);
+addEventListener("keydown", onKeyDown);
 setInterval(() => document.hidden || draw(), DRAW_EVERY_MS);
-begin();
+startPolling();

@@ -1,9 +1,9 @@
-// What the page shows is written behind the # of its address, so that a link to it can be sent. A browser sends that part to nobody,
-// so that keys are in no log.
+// Routing by URL fragment, which makes screens linkable. Browsers do not send the fragment,
+// so lock keys stay out of server logs.
 const SCREENS = ["locks", "lock", "sessions", "session", "closed", "cluster"];
 
 // { screen, name, find }: `name` is the key of a lock or the reference of a session, `find` what is searched for.
-export function routeOf(hash) {
+export function parseRoute(hash) {
   const [, screen = "", rest = ""] = /^#\/([a-z]*)\/?(.*)$/s.exec(hash) ?? [];
   if (!SCREENS.includes(screen)) return { screen: "locks", name: "", find: "" };
   const value = decoded(rest);
@@ -12,7 +12,7 @@ export function routeOf(hash) {
     : { screen, name: "", find: value };
 }
 
-export const hashOf = (screen, value = "") =>
+export const buildHash = (screen, value = "") =>
   value === "" ? `#/${screen}` : `#/${screen}/${encodeURIComponent(value)}`;
 
 function decoded(text) {

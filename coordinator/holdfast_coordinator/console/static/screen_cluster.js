@@ -1,21 +1,21 @@
-// The cluster: who leads, who is there, how much goes on, what is wrong, and what to do about it.
+// The cluster screen: leader, members, load and health findings.
 import { stepDown } from "./actions.js";
 import { a, button, code, dd, div, dl, dt, h1, li, p, span, strong, table, tbody, td, th, thead, tr, ul } from "./elements.js";
-import { badge, part } from "./parts.js";
-import { hashOf } from "./routes.js";
-import { count, duration } from "./words.js";
+import { badge, titledSection } from "./components.js";
+import { buildHash } from "./routes.js";
+import { count, duration } from "./format.js";
 
 const STATES = {
   leader: ["good", "leader"],
   follower: ["good", "follower"],
   candidate: ["wait", "candidate"],
-  unreachable: ["bad", "not reached"],
+  unreachable: ["bad", "unreachable"],
   unknown: ["quiet", "unknown"],
 };
 
 export const name = () => "Cluster";
 export const everyMs = 60_000;
-export const load = async () => ({ age_ms: 0 }); // what it shows is asked for on every screen
+export const load = async () => ({ age_ms: 0 }); // main.js already polls the cluster status
 
 export function view({ page }) {
   const { cluster, report, findings, grantsPerSecond } = page;
@@ -23,18 +23,18 @@ export function view({ page }) {
   const { locks } = report;
   return div(
     h1({ class: "unseen" }, "Cluster"),
-    part("What to do", advice(findings, report)),
-    part("Nodes", nodes(cluster, report), canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
-    part(
+    titledSection("What to do", advice(findings, report)),
+    titledSection("Nodes", nodes(cluster, report), canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
+    titledSection(
       "Load",
       dl(
         { class: "figures" },
-        figure("Grants a second", grantsPerSecond === null ? "…" : count(Math.round(grantsPerSecond))),
+        figure("Grants per second", grantsPerSecond === null ? "…" : count(Math.round(grantsPerSecond))),
         figure("Held locks", count(locks.keys)),
         figure("Waiting", count(locks.waiters)),
         figure("Sessions", count(locks.sessions)),
         figure("In doubt", count(locks.in_doubt)),
-        figure("Expired in all", count(locks.expired_total)),
+        figure("Total expired", count(locks.expired_total)),
       ),
     ),
   );
@@ -46,7 +46,7 @@ const advice = (findings, report) => [
   findings.length === 0
     ? p(badge("good", `${report.node} finds nothing wrong.`))
     : ul({ class: "findings" }, findings.map((each) => li({ key: each.check + each.nodes }, finding(each)))),
-  p({ class: "faint" }, "A node sees itself and who is connected with it. To compare the clocks, disks and settings of all nodes, run ", code("holdfast doctor"), "."),
+  p({ class: "faint" }, "These checks cover only this node and its connections. To compare the clocks, disks and settings of all nodes, run ", code("holdfast doctor"), "."),
 ];
 
 const finding = ({ severity, nodes, check, seen, advice: what }) => [
@@ -58,7 +58,7 @@ const finding = ({ severity, nodes, check, seen, advice: what }) => [
 const nodes = (cluster, report) =>
   table(
     { class: "rows" },
-    thead(tr(th("Node"), th("State"), th({ class: "figure" }, "Behind"), th("Version"), th("Its console"))),
+    thead(tr(th("Node"), th("State"), th({ class: "figure" }, "Lag"), th("Version"), th("Console"))),
     tbody(
       cluster.nodes.map((node) => {
         const [tone, words] = STATES[node.state];
@@ -67,15 +67,15 @@ const nodes = (cluster, report) =>
           { key: node.name },
           td({ class: "main" }, strong(node.name), node.name === cluster.node ? span({ class: "faint" }, " this page") : null),
           td({ "data-label": "State" }, badge(tone, words)),
-          td({ "data-label": "Behind", class: "figure" }, behind(node, cluster, report)),
+          td({ "data-label": "Lag", class: "figure" }, formatLag(node, cluster, report)),
           td({ "data-label": "Version" }, version ?? ""),
-          td({ "data-label": "Its console" }, a({ href: `${node.http}/ui/${hashOf("cluster")}` }, node.http)),
+          td({ "data-label": "Console" }, a({ href: `${node.http}/ui/${buildHash("cluster")}` }, node.http)),
         );
       }),
     ),
   );
 
-function behind(node, cluster, report) {
+function formatLag(node, cluster, report) {
   if (node.name === cluster.node) return report.lag_ms === null ? "never caught up" : duration(report.lag_ms);
   if (node.match_index === null) return span({ class: "faint", title: "Only the leader knows" }, "–");
   return `${count(Math.max(0, cluster.commit_index - node.match_index))} entries`;

@@ -1,16 +1,16 @@
-// One lock: who holds it, whether that one lives, who waits, what is safe to do, and what happened before.
-import { ask, look } from "./api.js";
+// The screen for one lock: holders, their liveness, waiters, suggested actions and history.
+import { callApi, readLocal } from "./api.js";
 import { forceRelease, markDone, resolutions } from "./actions.js";
 import { a, button, code, dd, div, dl, dt, h1, li, ol, p, span, strong, table, tbody, td, th, thead, tr } from "./elements.js";
-import { historyOf, holdsOf } from "./holds.js";
-import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, part, sessionLink, task, theirs } from "./parts.js";
-import { hashOf } from "./routes.js";
+import { loadHistory, extractHolds } from "./holds.js";
+import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, titledSection, sessionLink, task, clientText } from "./components.js";
+import { buildHash } from "./routes.js";
 import { ENDINGS, timeline } from "./timeline.js";
-import { usualHold, verdictOf, verdictOfOld } from "./verdicts.js";
-import { count, counted, duration, moment, who } from "./words.js";
+import { medianHoldMs, diagnoseLock, describeStaleLock } from "./verdicts.js";
+import { count, pluralize, duration, formatTime, formatOwner } from "./format.js";
 
 const HOLDS_LISTED = 15;
-const HOLDS_ON_A_LINE_MIN = 3;
+const TIMELINE_HOLDS_MIN = 3;
 const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad" };
 
 export const name = (route) => route.name;
@@ -19,43 +19,43 @@ export const everyMsMax = 4000; // a holder that has stopped must not be called 
 
 export async function load(route, before) {
   const [lock, chain, history] = await Promise.all([
-    look("locks/read", { key: route.name }),
-    look("locks/wait-chain", { key: route.name }),
-    historyOf(route.name, before?.history),
+    readLocal("locks/read", { key: route.name }),
+    readLocal("locks/wait-chain", { key: route.name }),
+    loadHistory(route.name, before?.history),
   ]);
   return { lock, chain, history, age_ms: lock.age_ms };
 }
 
 export function view({ value, age, page }) {
   const { lock, chain, history } = value;
-  const holds = holdsOf(history);
-  const verdict = page.isOld() ? verdictOfOld(lock) : verdictOf(lock, chain, usualHold(holds), age);
+  const holds = extractHolds(history);
+  const verdict = page.isStale() ? describeStaleLock(lock) : diagnoseLock(lock, chain, medianHoldMs(holds), age);
   return div(
     h1({ class: "name" }, key(lock.key)),
-    judged(verdict, value, holds, age, page),
-    refused(history.late, holds),
-    chain.links.length > 1 || chain.cycle ? part("Who waits for whom", links(chain, age, page.isOld())) : null,
-    lock.holders.length > 1 ? part(`Holders: ${count(lock.holder_count ?? lock.holders.length)}`, holders(lock, age, page)) : null,
-    part(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
-    lock.checkpoint ? part("Last checkpoint", theirs(lock.checkpoint.value), p({ class: "faint" }, `written by the hold with token ${lock.checkpoint.token}`)) : null,
-    lock.closed?.result ? part("Result", theirs(lock.closed.result)) : null,
-    part("What happened", past(holds, page.isOld())),
+    verdictPanel(verdict, value, holds, age, page),
+    lateWriteNotice(history.late, holds),
+    chain.links.length > 1 || chain.cycle ? titledSection("Who waits for whom", links(chain, age, page.isStale())) : null,
+    lock.holders.length > 1 ? titledSection(`Holders: ${count(lock.holder_count ?? lock.holders.length)}`, holders(lock, age, page)) : null,
+    titledSection(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
+    lock.checkpoint ? titledSection("Last checkpoint", clientText(lock.checkpoint.value), p({ class: "faint" }, `written by the hold with token ${lock.checkpoint.token}`)) : null,
+    lock.closed?.result ? titledSection("Result", clientText(lock.closed.result)) : null,
+    titledSection("What happened", historyTable(holds, page.isStale())),
   );
 }
 
-// The last write with an old fence that the system behind the lock has refused, if that was lately.
-function refused(late, holds) {
+// Show the most recent write that was rejected for a stale fencing token, if it is recent.
+function lateWriteNotice(late, holds) {
   const last = late.at(-1);
   if (!last || !isRecent(last)) return null;
   const writer = holds.find((hold) => hold.late === last);
   return notice(
     "good",
-    p(strong(`A late write${writer?.owner ? ` of ${writer.owner}` : ""} was refused at ${moment(last.wall_ms)}. `), `It came with fence ${last.fence}, after fence ${last.highest} had been seen.`),
+    p(strong(`A late write${writer?.owner ? ` of ${writer.owner}` : ""} was refused at ${formatTime(last.wall_ms)}. `), `It came with fence ${last.fence}, after fence ${last.highest} had been seen.`),
     p("It changed nothing, and nothing has to be done: its worker had lost the lock without noticing."),
   );
 }
 
-function judged(verdict, { lock, chain }, holds, age, page) {
+function verdictPanel(verdict, { lock, chain }, holds, age, page) {
   const { tone, headline, advice, cause } = verdict;
   const action = lock.holders.length > 1 ? null : verdict.action; // each holder has a button of its own
   const actions = {
@@ -66,13 +66,13 @@ function judged(verdict, { lock, chain }, holds, age, page) {
   return div(
     { class: `verdict ${tone}` },
     p({ class: "headline" }, headline),
-    // Read out when it changes, and not with every second that passes.
-    p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${who(lock.holders[0])}` : headline.split(/[.:]/)[0]),
+    // Screen readers announce this text, so it omits the ticking durations.
+    p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${formatOwner(lock.holders[0])}` : headline.split(/[.:]/)[0]),
     lock.holders.length === 1 && tone !== "quiet" ? facts(lock, chain, holds, age) : null,
     ...advice.map((sentence) => p({ key: sentence.slice(0, 9) }, sentence)),
     div(
       { class: "buttons" },
-      cause ? a({ class: "button strong", href: hashOf("lock", cause) }, "Go to ", key(cause)) : null,
+      cause ? a({ class: "button strong", href: buildHash("lock", cause) }, "Go to ", key(cause)) : null,
       action ? actions[action]().map((each) => button({ type: "button", class: tone === "good" ? "" : "danger", onClick: () => page.open(each) }, each.label)) : null,
     ),
   );
@@ -87,7 +87,7 @@ function facts(lock, chain, holds, age) {
   return dl(
     { class: "facts" },
     fact("Held by", sessionLink(holder), " ", task(holder.context)),
-    fact("Since", strong(moment(began)), span({ class: "faint" }, ` ${duration(Date.now() - began)} ago`), how(holder)),
+    fact("Since", strong(formatTime(began)), span({ class: "faint" }, ` ${duration(Date.now() - began)} ago`), modeLabel(holder)),
     fact("Its process", lease?.token === holder.token ? leaseBadge(lease, age) : "", span({ class: "faint" }, ` lease: ${duration(holder.remaining_ms - age)} left`)),
     fact("Waiting", strong(count(lock.queue_length)), first ? span({ class: "faint" }, ` up to ${duration(first.waited_ms + age)}`) : ""),
     fact(holder.limit === null ? "Fencing token" : "Token", code(holder.token)),
@@ -96,14 +96,14 @@ function facts(lock, chain, holds, age) {
 
 const fact = (name, ...value) => div(dt(name), dd(...value));
 
-const links = ({ links: all, cycle }, age, isOld) =>
+const links = ({ links: all, cycle }, age, isStale) =>
   ol(
     { class: "chain" },
     all.map((link) =>
       li(
         { key: link.holder.token },
         lockLink(link.key), " is held by ", sessionLink(link.holder), ` for ${duration(link.holder.held_ms + age)}`,
-        link.waits_for.length > 0 ? ", and that one waits for" : [", ", leaseBadge(link.holder, age, isOld)],
+        link.waits_for.length > 0 ? ", which waits for" : [", ", leaseBadge(link.holder, age, isStale)],
       ),
     ),
     cycle ? li({ key: "cycle" }, badge("bad", "one of the locks above")) : null,
@@ -119,7 +119,7 @@ function holders(lock, age, page) {
         lock.holders.map((holder) =>
           tr(
             { key: holder.token },
-            td({ class: "main" }, sessionLink(holder), how(holder), " ", task(holder.context)),
+            td({ class: "main" }, sessionLink(holder), modeLabel(holder), " ", task(holder.context)),
             td({ "data-label": "Held for", class: "figure" }, duration(holder.held_ms + age)),
             td({ "data-label": "Lease" }, `ends in ${duration(holder.remaining_ms - age)} unless renewed`),
             td({ "data-label": "Token", class: "figure" }, holder.token),
@@ -132,7 +132,7 @@ function holders(lock, age, page) {
   ];
 }
 
-const how = ({ mode, limit }) =>
+const modeLabel = ({ mode, limit }) =>
   mode === "exclusive" ? "" : span({ class: "faint" }, limit === null ? " (shared)" : ` (at most ${count(limit)} at once)`);
 
 function queue(lock, age) {
@@ -143,7 +143,7 @@ function queue(lock, age) {
   return [
     table(
       { class: "rows" },
-      thead(tr(th({ class: "figure" }, "Place"), th("Who"), th({ class: "figure" }, "Has waited"), th({ class: "figure" }, "Asks again in"), isWide ? th("Wants also") : null)),
+      thead(tr(th({ class: "figure" }, "Place"), th("Who"), th({ class: "figure" }, "Has waited"), th({ class: "figure" }, "Asks again in"), isWide ? th("Also waits for") : null)),
       tbody(
         lock.waiters.map((waiter, place) =>
           tr(
@@ -152,7 +152,7 @@ function queue(lock, age) {
             td({ "data-label": "Who", class: "main" }, sessionLink(waiter), " ", task(waiter.context)),
             td({ "data-label": "Has waited", class: "figure" }, duration(waiter.waited_ms + age)),
             td({ "data-label": "Asks again in", class: "figure" }, duration(waiter.remaining_wait_ms - age)),
-            isWide ? td({ "data-label": "Wants also" }, others(waiter).map((other) => [lockLink(other), " "])) : null,
+            isWide ? td({ "data-label": "Also waits for" }, others(waiter).map((other) => [lockLink(other), " "])) : null,
           ),
         ),
       ),
@@ -161,28 +161,28 @@ function queue(lock, age) {
   ];
 }
 
-function past(holds, isOld) {
-  if (holds.length === 0) return empty("Nothing of it is remembered any more.");
+function historyTable(holds, isStale) {
+  if (holds.length === 0) return empty("The retained history has no holds of this lock.");
   return [
-    holds.length < HOLDS_ON_A_LINE_MIN ? null : timeline(holds, Date.now()),
+    holds.length < TIMELINE_HOLDS_MIN ? null : timeline(holds, Date.now()),
     table(
       { class: "rows" },
       thead(tr(th("Began"), th("Who"), th({ class: "figure" }, "Waited"), th({ class: "figure" }, "Held"), th("Ended"), th({ class: "figure" }, "Token"))),
-      tbody(holds.slice(0, HOLDS_LISTED).map((each) => hold(each, isOld))),
+      tbody(holds.slice(0, HOLDS_LISTED).map((each) => hold(each, isStale))),
     ),
-    holds.length > HOLDS_LISTED ? p({ class: "faint" }, `the last ${HOLDS_LISTED} of ${counted(holds.length, "hold")} on the line`) : null,
+    holds.length > HOLDS_LISTED ? p({ class: "faint" }, `the last ${HOLDS_LISTED} of ${pluralize(holds.length, "hold")} in the timeline`) : null,
   ];
 }
 
-const hold = (each, isOld) =>
+const hold = (each, isStale) =>
   tr(
     { key: each.token },
-    td({ "data-label": "Began" }, moment(each.began)),
+    td({ "data-label": "Began" }, formatTime(each.began)),
     td({ "data-label": "Who", class: "main" }, each.owner ? span({ class: "person", dir: "auto" }, each.owner) : "", " ", task(each.context)),
     td({ "data-label": "Waited", class: "figure" }, each.waited ? duration(each.waited) : ""),
-    td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : isOld ? "" : duration(Date.now() - each.began)),
-    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : isOld ? badge("quiet", "held then") : badge("good", "still held"), said(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", said(resolution))), each.late ? span({ class: "late" }, `late write refused ${moment(each.late.wall_ms)}`) : null),
+    td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : isStale ? "" : duration(Date.now() - each.began)),
+    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : isStale ? badge("quiet", "held at last update") : badge("good", "still held"), operatorNote(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", operatorNote(resolution))), each.late ? span({ class: "late" }, `late write refused ${formatTime(each.late.wall_ms)}`) : null),
     td({ "data-label": "Token", class: "figure" }, each.token),
   );
 
-const said = ({ operator, reason }) => (operator ? span({ class: "faint", dir: "auto" }, ` by ${operator}: ${reason}`) : null);
+const operatorNote = ({ operator, reason }) => (operator ? span({ class: "faint", dir: "auto" }, ` by ${operator}: ${reason}`) : null);

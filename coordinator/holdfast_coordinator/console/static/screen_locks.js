@@ -1,12 +1,12 @@
-// All locks: what stands still first.
-import { look } from "./api.js";
+// The screen that lists locks, most contended first.
+import { readLocal } from "./api.js";
 import { button, code, div, form, h1, input, label, p, span, table, tbody, td, th, thead, tr } from "./elements.js";
-import { leaseOf } from "./leases.js";
-import { badge, empty, isRecent, leaseBadge, lockLink, sessionLink } from "./parts.js";
-import { hashOf } from "./routes.js";
-import { count, counted, duration, moment } from "./words.js";
+import { assessLease } from "./leases.js";
+import { badge, empty, isRecent, leaseBadge, lockLink, sessionLink } from "./components.js";
+import { buildHash } from "./routes.js";
+import { count, pluralize, duration, formatTime } from "./format.js";
 
-const SHOWN = 50;
+const ROWS_MAX = 50;
 const REFUSED_SHOWN = 3;
 const ORDERS = { waiters: "Most waited for", held: "Held the longest" };
 
@@ -14,16 +14,16 @@ let order = "waiters";
 
 export const name = () => "Locks";
 export const everyMs = 2000;
-export const load = ({ find }) => look("locks/top", { prefix: find, by: order, limit: SHOWN });
+export const load = ({ find }) => readLocal("locks/top", { prefix: find, by: order, limit: ROWS_MAX });
 
 export function view({ route, value, age, page }) {
   const locks = value.locks;
   return div(
     h1({ class: "unseen" }, "Locks"),
     search(route, page),
-    refused(value.late_writes.filter(isRecent).reverse()),
-    locks.length === 0 ? nothing(route) : listing(locks, age, page.isOld()),
-    locks.length < SHOWN ? null : more(page),
+    lateWriteNotice(value.late_writes.filter(isRecent).reverse()),
+    locks.length === 0 ? emptyMessage(route) : listing(locks, age, page.isStale()),
+    locks.length < ROWS_MAX ? null : truncationNote(page),
   );
 }
 
@@ -31,7 +31,7 @@ function search({ find }, page) {
   const go = (event) => {
     event.preventDefault();
     const typed = event.target.elements.find.value.trim();
-    if (typed !== "") location.hash = hashOf("lock", typed);
+    if (typed !== "") location.hash = buildHash("lock", typed);
   };
   return form(
     { class: "search", role: "search", onSubmit: go },
@@ -44,7 +44,7 @@ function search({ find }, page) {
         onInput: (event) => page.find(event.target.value),
       }),
     ),
-    find === "" ? null : button({ type: "submit", title: "Also if it is free or closed" }, "Open exactly this one"),
+    find === "" ? null : button({ type: "submit", title: "Also works for a free or closed key" }, "Open this exact key"),
     div(
       { class: "choice", role: "group", "aria-label": "Order" },
       ...Object.entries(ORDERS).map(([by, words]) =>
@@ -56,59 +56,59 @@ function search({ find }, page) {
 
 function sort(by, page) {
   order = by;
-  page.askAgain();
+  page.refreshAll();
 }
 
-// Not trouble, but a sign of workers that stop for longer than their leases.
-function refused(late) {
+// Show rejected late writes: harmless, but a sign that workers stall for longer than their leases.
+function lateWriteNotice(late) {
   if (late.length === 0) return null;
   const [last] = late;
   const keys = [...new Set(late.map((each) => each.key))].slice(0, REFUSED_SHOWN);
   const what = late.length === 1 ? "A late write was refused" : `${count(late.length)} late writes were refused, the last`;
-  return p({ class: "news" }, badge("good", `${what} at ${moment(last.wall_ms)}:`), " ", keys.map((each) => [lockLink(each), " "]));
+  return p({ class: "news" }, badge("good", `${what} at ${formatTime(last.wall_ms)}:`), " ", keys.map((each) => [lockLink(each), " "]));
 }
 
-const listing = (locks, age, isOld) =>
+const listing = (locks, age, isStale) =>
   table(
     { class: "rows" },
     thead(tr(th("Lock"), th("Held by"), th({ class: "figure" }, "For"), th("Holder"), th({ class: "figure" }, "Waiting"))),
-    tbody(locks.map((lock) => row(lock, age, isOld))),
+    tbody(locks.map((lock) => row(lock, age, isStale))),
   );
 
-const row = (lock, age, isOld) =>
+const row = (lock, age, isStale) =>
   tr(
     { key: lock.key, class: lock.queue_length > 0 ? "wanted" : "" },
     td({ class: "main" }, lockLink(lock.key, { class: "whole" })),
     td({ "data-label": "Held by" }, held(lock)),
     td({ "data-label": "For", class: "figure" }, lock.holder ? duration(lock.holder.held_ms + age) : ""),
-    td({ "data-label": "" }, state(lock, age, isOld)),
+    td({ "data-label": "" }, state(lock, age, isStale)),
     td({ "data-label": "Waiting", class: lock.queue_length === 0 ? "figure none" : "figure" }, waiting(lock, age)),
   );
 
 const held = ({ holder, holder_count: holders }) =>
   holder === null ? "" : [sessionLink(holder), holders > 1 ? span({ class: "faint" }, ` and ${count(holders - 1)} more`) : null];
 
-function state({ holder, waits_for: wanted }, age, isOld) {
-  if (holder === null) return badge("quiet", "nobody");
-  const isWaiting = wanted.length > 0 && leaseOf(holder).state !== "late";
-  return isWaiting ? badge("wait", "waits for another lock") : leaseBadge(holder, age, isOld);
+function state({ holder, waits_for: wanted }, age, isStale) {
+  if (holder === null) return badge("quiet", "no holder");
+  const isWaiting = wanted.length > 0 && assessLease(holder).state !== "late";
+  return isWaiting ? badge("wait", "waits for another lock") : leaseBadge(holder, age, isStale);
 }
 
 const waiting = ({ queue_length: length, waited_ms: waited }, age) =>
   length === 0 ? span({ class: "faint" }, "0") : [count(length), span({ class: "faint" }, ` for ${duration(waited + age)}`)];
 
-const nothing = ({ find }) =>
+const emptyMessage = ({ find }) =>
   find === ""
     ? [
         empty("No lock is held, and nobody waits for one."),
         empty("To see one, type: ", code(`holdfast lock --endpoints ${location.origin} hello -- sleep 60`)),
       ]
-    : empty("No lock that begins so is held or waited for. One that is free or closed: press Enter.");
+    : empty("No lock with this prefix is held or waited for. Press Enter to open a free or closed key.");
 
-const more = ({ report }) =>
+const truncationNote = ({ report }) =>
   p(
     { class: "faint" },
-    `These are the first ${SHOWN}`,
-    report ? ` of ${counted(report.locks.keys, "held lock")}` : "",
+    `These are the first ${ROWS_MAX}`,
+    report ? ` of ${pluralize(report.locks.keys, "held lock")}` : "",
     ". Type more of the name to see others.",
   );

@@ -1,15 +1,15 @@
-// Who is there: what each program holds and waits for.
-import { look } from "./api.js";
+// The screen that lists sessions with their held and awaited locks.
+import { readLocal } from "./api.js";
 import { div, form, h1, input, label, p, table, tbody, td, th, thead, tr } from "./elements.js";
-import { empty, leaseBadge, lockLink, sessionLink } from "./parts.js";
-import { count, counted } from "./words.js";
+import { empty, leaseBadge, lockLink, sessionLink } from "./components.js";
+import { count, pluralize } from "./format.js";
 
-const SHOWN = 50;
+const ROWS_MAX = 50;
 const KEYS_SHOWN = 3;
 
 export const name = () => "Sessions";
 export const everyMs = 3000;
-export const load = ({ find }) => look("sessions/read", { owner: find, limit: SHOWN });
+export const load = ({ find }) => readLocal("sessions/read", { owner: find, limit: ROWS_MAX });
 
 export const view = ({ route, value: { sessions }, age, page }) =>
   div(
@@ -25,20 +25,20 @@ export const view = ({ route, value: { sessions }, age, page }) =>
         }),
       ),
     ),
-    sessions.length === 0 ? empty(route.find ? "No session has such an owner." : "No program has a session.") : listing(sessions, age, page.isOld()),
-    sessions.length < SHOWN ? null : more(page),
+    sessions.length === 0 ? empty(route.find ? "No session has such an owner." : "No program has a session.") : listing(sessions, age, page.isStale()),
+    sessions.length < ROWS_MAX ? null : truncationNote(page),
   );
 
-const listing = (sessions, age, isOld) =>
+const listing = (sessions, age, isStale) =>
   table(
     { class: "rows" },
-    thead(tr(th("Session of"), th("State"), th("Holds"), th("Waits for"))),
+    thead(tr(th("Owner"), th("State"), th("Holds"), th("Waits for"))),
     tbody(
       sessions.map((session) =>
         tr(
           { key: session.session_ref },
           td({ class: "main" }, sessionLink(session)),
-          td({ "data-label": "State" }, leaseBadge(session, age, isOld)),
+          td({ "data-label": "State" }, leaseBadge(session, age, isStale)),
           td({ "data-label": "Holds" }, keys(session.holds, session.hold_count)),
           td({ "data-label": "Waits for" }, keys(session.waits, session.wait_count)),
         ),
@@ -52,5 +52,5 @@ function keys(records, total) {
   return [shown.map((name) => [lockLink(name), " "]), hidden > 0 ? `and ${count(hidden)} more` : ""];
 }
 
-const more = ({ report }) =>
-  p({ class: "faint" }, `These are the first ${SHOWN}`, report ? ` of ${counted(report.locks.sessions, "session")}` : "", ". Type more of the name to see others.");
+const truncationNote = ({ report }) =>
+  p({ class: "faint" }, `These are the first ${ROWS_MAX}`, report ? ` of ${pluralize(report.locks.sessions, "session")}` : "", ". Type more of the name to see others.");

@@ -1,14 +1,14 @@
-// The last holds of a lock side by side on one line of time.
+// A timeline chart of a lock's recent holds.
 import { div, rect, span, svg, title } from "./elements.js";
-import { duration, moment } from "./words.js";
+import { duration, formatTime } from "./format.js";
 
 const WIDTH = 1000;
 const HEIGHT = 16;
-const NARROWEST = 3; // of a bar, so that a short hold is seen
+const NARROWEST = 3; // minimum bar width, so that short holds stay visible
 
 export const ENDINGS = { released: "released", completed: "completed", failed: "failed", expired: "expired", forced: "ended by force" };
 
-// `now`: Unix milliseconds, to which a hold that lasts is drawn.
+// Current holds extend to `now`, in Unix milliseconds.
 export function timeline(holds, now) {
   const first = Math.min(...holds.map((hold) => hold.began));
   const scale = WIDTH / Math.max(1, now - first);
@@ -19,7 +19,7 @@ export function timeline(holds, now) {
       holds.map((hold) => bar(hold, first, now, scale)),
       holds.filter((hold) => hold.late).map((hold) => mark(hold, (hold.late.wall_ms - first) * scale)),
     ),
-    div({ class: "axis" }, span(moment(first)), span("now")),
+    div({ class: "axis" }, span(formatTime(first)), span("now")),
   );
 }
 

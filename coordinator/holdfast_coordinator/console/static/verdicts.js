@@ -1,43 +1,43 @@
-// How a lock stands, in words for somebody who has never seen it: what is the matter, and what is safe to do.
-import { endOfClosure } from "./holds.js";
-import { leaseOf } from "./leases.js";
+// Diagnoses a lock's state in plain language and suggests a safe action.
+import { getClosureCause } from "./holds.js";
+import { assessLease } from "./leases.js";
 import { ENDINGS } from "./timeline.js";
-import { counted, duration, list, who } from "./words.js";
+import { pluralize, duration, list, formatOwner } from "./format.js";
 
 const MUCH_LONGER = 10; // times the usual hold
 const USUAL_HOLDS_MIN = 3;
 const LONG_MS = 5000;
 
-// { tone, headline, advice: [sentences], action, cause }: `action` is what the button offers, if there is anything to do; `cause` is
-// another lock, if that is the one to look at.
-export function verdictOf(lock, chain, usualMs, passed) {
-  if (lock.closed) return ofClosed(lock.closed, lock, passed);
+// Return { tone, headline, advice: [sentences], action, cause }. The optional `action` selects a button,
+// and the optional `cause` is the key of another lock that blocks this one.
+export function diagnoseLock(lock, chain, usualMs, passed) {
+  if (lock.closed) return describeClosed(lock.closed, lock, passed);
   const [holder] = lock.holders;
-  if (!holder) return lock.queue_length === 0 && isUnfinished(lock.previous) ? ofUnfinished(lock.previous) : ofFree(lock);
-  if (chain.cycle) return ofCycle(chain);
+  if (!holder) return lock.queue_length === 0 && isUnfinished(lock.previous) ? describeUnfinished(lock.previous) : describeFree(lock);
+  if (chain.cycle) return describeCycle(chain);
   const { holder: lease, waits_for: wanted } = chain.links[0] ?? { holder: null, waits_for: [] };
-  if (lease && ["late", "ended"].includes(leaseOf(lease).state)) return ofSilent(holder, lease, lock, passed);
-  if (wanted.length > 0) return ofWaiting(holder, chain);
-  return ofAlive(holder, lock, usualMs, passed, lease);
+  if (lease && ["late", "ended"].includes(assessLease(lease).state)) return describeSilent(holder, lease, lock, passed);
+  if (wanted.length > 0) return describeWaiting(holder, chain);
+  return describeAlive(holder, lock, usualMs, passed, lease);
 }
 
-// From a node that does not know how things are now.
-export function verdictOfOld({ holders: [holder] }) {
+// Describe a lock from stale data.
+export function describeStaleLock({ holders: [holder] }) {
   return {
     tone: "quiet",
-    headline: `${holder ? who(holder) : "Nobody"} held it when this node last heard of the cluster.`,
-    advice: ["If the other nodes go on, one of them knows more. If no majority of them is up, nothing is granted, and no lease ends, until it is."],
+    headline: `${holder ? formatOwner(holder) : "Nobody"} held this lock at the node's last contact with the cluster.`,
+    advice: ["If the other nodes have a quorum, they have newer data. Without a quorum, no lock is granted and no lease expires."],
   };
 }
 
-function ofClosed(closed, lock, passed) {
+function describeClosed(closed, lock, passed) {
   const left = closed.remaining_ms === null ? null : duration(closed.remaining_ms - passed);
   if (closed.by === "in_doubt")
     return {
       tone: "bad",
       headline: "In doubt: its work may or may not have been done.",
       advice: [
-        `Its last hold (token ${closed.token}) ${ENDINGS[endOfClosure(closed)]}. If the key belongs to a once() function with recover, the next call settles it: redeliver the message.`,
+        `Its last hold (token ${closed.token}) ${ENDINGS[getClosureCause(closed)]}. If the key belongs to a once() function with recover, the next call settles it: redeliver the message.`,
         `Otherwise, check the system that the holder wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve the key as done (requests get your result) or as not done (the work runs again).`,
       ],
       action: "resolve",
@@ -46,7 +46,7 @@ function ofClosed(closed, lock, passed) {
     return {
       tone: "wait",
       headline: `Closed for another ${left}, then it opens by itself.`,
-      advice: [`Its last hold ${ENDINGS[endOfClosure(closed)]}. The delay gives late writes of its holder time to end.`],
+      advice: [`Its last hold ${ENDINGS[getClosureCause(closed)]}. The delay gives late writes of its holder time to end.`],
       action: "resolve",
     };
   return {
@@ -59,72 +59,72 @@ function ofClosed(closed, lock, passed) {
 
 const isUnfinished = (previous) => previous && !previous.resolved && (previous.failed || ["expired", "forced"].includes(previous.ended));
 
-const ofUnfinished = ({ token, ended, failed }) => ({
+const describeUnfinished = ({ token, ended, failed }) => ({
   tone: "good",
   headline: `Free. Its last hold (token ${token}) ${ENDINGS[failed ? "failed" : ended]}.`,
   advice: ["The next holder is told so. If the key stands for one job that did finish, resolve it as done. Never do that to a key that is used repeatedly, such as a customer's."],
   action: "markDone",
 });
 
-const ofFree = ({ queue_length: waiting }) =>
+const describeFree = ({ queue_length: waiting }) =>
   waiting === 0
     ? { tone: "good", headline: "Free. Nobody holds it, and nobody waits for it.", advice: [] }
     : {
         tone: "wait",
-        headline: `Nobody holds it, and ${counted(waiting, "request waits", "requests wait")}.`,
-        advice: ["The first one wants other locks too, and gets all of them together. Look at those, in its line below."],
+        headline: `Nobody holds it, and ${pluralize(waiting, "request waits", "requests wait")}.`,
+        advice: ["The first waiter needs several locks at once. Check the other locks in its row below."],
       };
 
-const ofCycle = ({ links }) => ({
+const describeCycle = ({ links }) => ({
   tone: "bad",
   headline: "Probably a deadlock: its holder waits for others who wait for it.",
   advice: [
-    `${list(links.map((link) => who(link.holder)))} wait for each other, and none of them goes on by itself until a wait times out.`,
-    "End the hold of the one whose work is the easiest to repeat. The others then go on.",
+    `${list(links.map((link) => formatOwner(link.holder)))} wait for each other, and none can continue until a wait times out.`,
+    "End the hold whose work is the easiest to repeat, so that the others can continue.",
   ],
   action: "force",
 });
 
-function ofSilent(holder, lease, lock, passed) {
-  const { silent, left } = leaseOf(lease, passed);
+function describeSilent(holder, lease, lock, passed) {
+  const { silent, left } = assessLease(lease, passed);
   const next = lock.waiters[0];
   return {
     tone: "wait",
-    headline: `${who(holder)} holds it, but has been silent for ${duration(silent)}.`,
+    headline: `${formatOwner(holder)} holds it, but has been silent for ${duration(silent)}.`,
     advice: [
       "Its process is frozen, cut off or dead, or it never renews.",
       left > 0
-        ? `Nothing has to be done: without a renewal the lease ends in ${duration(left)}${next ? `, and ${who(next)} is next` : ""}.`
+        ? `Nothing has to be done: without a renewal the lease ends in ${duration(left)}${next ? `, and ${formatOwner(next)} is next` : ""}.`
         : "Its lease has ended. The cluster frees the lock as soon as it has a leader.",
     ],
     action: "force",
   };
 }
 
-function ofWaiting(holder, { links }) {
+function describeWaiting(holder, { links }) {
   const last = links.at(-1);
   return {
     tone: "wait",
-    headline: `${who(holder)} holds it, and waits for another lock itself.`,
+    headline: `${formatOwner(holder)} holds it, and waits for another lock itself.`,
     advice: [
       links.length > 1
-        ? `The one to look at is ${who(last.holder)}, who holds ${last.key}. When that goes on, this does too.`
-        : `When it gets ${list(links[0].waits_for)}, it goes on.`,
+        ? `The chain is blocked by ${formatOwner(last.holder)}, who holds ${last.key}. Check that holder first.`
+        : `The holder continues once it acquires ${list(links[0].waits_for)}.`,
     ],
     cause: links.length > 1 ? last.key : links[0].waits_for[0],
   };
 }
 
-function ofAlive(holder, lock, usualMs, passed, lease) {
+function describeAlive(holder, lock, usualMs, passed, lease) {
   const held = holder.held_ms + passed;
   const isLong = usualMs !== null && held > LONG_MS && held > MUCH_LONGER * usualMs;
-  const { state, silent, left } = leaseOf(lease ?? holder, passed);
+  const { state, silent, left } = assessLease(lease ?? holder, passed);
   const others = (lock.holder_count ?? lock.holders.length) - 1;
   const headline =
     others > 0
-      ? `${who(holder)} and ${counted(others, "other")} hold it, the longest for ${duration(held)}.`
-      : `${who(holder)} has held it for ${duration(held)}${state === "alive" ? ", and is alive" : ""}.`;
-  const it = others > 0 ? who(holder) : "It";
+      ? `${formatOwner(holder)} and ${pluralize(others, "other")} hold it, the longest for ${duration(held)}.`
+      : `${formatOwner(holder)} has held it for ${duration(held)}${state === "alive" ? ", and is alive" : ""}.`;
+  const it = others > 0 ? formatOwner(holder) : "It";
   const renewed =
     state === "alive"
       ? `${it} renewed its lease ${duration(silent)} ago.`
@@ -143,15 +143,15 @@ function ofAlive(holder, lock, usualMs, passed, lease) {
     tone: "good",
     headline,
     advice: [
-      `${renewed} ${lock.queue_length > 0 ? `${counted(lock.queue_length, "request waits", "requests wait")} for it.` : "Nobody waits."}`,
+      `${renewed} ${lock.queue_length > 0 ? `${pluralize(lock.queue_length, "request waits", "requests wait")} for it.` : "Nobody waits."}`,
       ...(usualMs === null ? [] : [`Holds of this lock usually last ${duration(usualMs)}.`]),
     ],
     action: "force",
   };
 }
 
-// The median of how long its last holds took, or null if too few are known.
-export function usualHold(holds) {
+// Return the median duration of a lock's recent holds, or null if too few are known.
+export function medianHoldMs(holds) {
   const times = holds.filter((hold) => hold.ended !== null && hold.held !== null).map((hold) => hold.held);
   if (times.length < USUAL_HOLDS_MIN) return null;
   return times.sort((one, other) => one - other)[Math.floor((times.length - 1) / 2)];

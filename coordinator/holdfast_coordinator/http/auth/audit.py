@@ -21,31 +21,31 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.access import Identity
 
-EVERYBODY_NAME: Final = "(no identity is asked for)"
+ANONYMOUS_IDENTITY_LABEL: Final = "(no identity is asked for)"
 _log = structlog.get_logger("holdfast.audit")
 
 
 @contextlib.contextmanager
-def audited(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
+def audit_request(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
     """Write an audit log line when the block exits, including any fields added to the yielded dict.
 
     The logged outcome is `done`, the code of a raised `Problem`, or `unknown_outcome` after any other exception or a
     cancellation.
     """
-    told: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     outcome = wire.Code.UNKNOWN_OUTCOME.value
     try:
-        yield told
+        yield fields
         outcome = "done"
     except Problem as problem:
         outcome = problem.code.value
         raise
     finally:
-        name = identity.name or EVERYBODY_NAME
-        _log.warning("audit", identity=name, call=call, outcome=outcome, **told)
+        name = identity.name or ANONYMOUS_IDENTITY_LABEL
+        _log.warning("audit", identity=name, call=call, outcome=outcome, **fields)
 
 
-def operator_of(identity: Identity, said: str) -> str:
+def qualify_operator_name(identity: Identity, stated_name: str) -> str:
     """Prefix a client-supplied operator name with the authenticated identity, for the lock history.
 
     Identity names contain no colon, so the prefix cannot be forged.
@@ -53,9 +53,9 @@ def operator_of(identity: Identity, said: str) -> str:
     Raises:
         Problem: The combined name is too long (400).
     """
-    if identity.name is None or said == identity.name:
-        return said
-    operator = f"{identity.name}: {said}"
+    if identity.name is None or stated_name == identity.name:
+        return stated_name
+    operator = f"{identity.name}: {stated_name}"
     if len(operator.encode()) > wire.OPERATOR_BYTES_MAX:
         detail = f"is longer than {wire.OPERATOR_BYTES_MAX} bytes including your identity's name; shorten it"
         raise bad_request("operator", detail)

@@ -15,30 +15,35 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 from holdfast_coordinator.access import EVERYBODY, Access, Identity
 from holdfast_coordinator.config.certificates import names_of
-from holdfast_coordinator.http.auth.audit import audited
-from holdfast_coordinator.http.auth.rights import CALLS, Scope, authorize, forbidden
+from holdfast_coordinator.http.auth.audit import audit_request
+from holdfast_coordinator.http.auth.rights import (
+    ROUTE_ACCESS_RULES,
+    AccessScope,
+    authorize,
+    build_forbidden_error,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from aiohttp.typedefs import Handler, Middleware
 
-AUDIT: Final = web.RequestKey("audit", dict[str, Any])
-IDENTITY: Final = web.RequestKey("identity", Identity)
-_SCHEME: Final = "bearer "
+AUDIT_REQUEST_KEY: Final = web.RequestKey("audit", dict[str, Any])
+IDENTITY_REQUEST_KEY: Final = web.RequestKey("identity", Identity)
+_BEARER_PREFIX: Final = "bearer "
 
 
-def identity_of(request: web.Request) -> Identity:
+def get_identity(request: web.Request) -> Identity:
     """Return the authenticated identity that made the request."""
-    return request[IDENTITY]
+    return request[IDENTITY_REQUEST_KEY]
 
 
-def audit_of(request: web.Request) -> dict[str, Any]:
+def get_audit_fields(request: web.Request) -> dict[str, Any]:
     """Return the mutable fields of an audited request's audit log line."""
-    return request[AUDIT]
+    return request[AUDIT_REQUEST_KEY]
 
 
-def call_of(request: web.Request) -> str | None:
+def get_route_name(request: web.Request) -> str | None:
     """Return the request's route as "METHOD /path", or None if no route matched."""
     resource = request.match_info.route.resource
     if resource is None:
@@ -47,44 +52,44 @@ def call_of(request: web.Request) -> str | None:
     return f"{method} {resource.canonical}"
 
 
-def guard(access: Access | None) -> Middleware:
+def create_auth_middleware(access: Access | None) -> Middleware:
     """Create the middleware that authenticates, authorizes and audits each request."""
 
     @web.middleware
-    async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
-        call = call_of(request)
+    async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
+        call = get_route_name(request)
         if call is not None:
-            refuse_other_sites(request.headers)
-            identity = EVERYBODY if access is None else identify(access, request, call)
-            request[IDENTITY] = identity
-            need = CALLS.get(call)
-            if need is not None and need.audited:
-                with audited(identity, call) as request[AUDIT]:
+            reject_cross_origin(request.headers)
+            identity = EVERYBODY if access is None else authenticate_request(access, request, call)
+            request[IDENTITY_REQUEST_KEY] = identity
+            rule = ROUTE_ACCESS_RULES.get(call)
+            if rule is not None and rule.audited:
+                with audit_request(identity, call) as request[AUDIT_REQUEST_KEY]:
                     authorize(identity, call)
                     return await handler(request)
             authorize(identity, call)
         return await handler(request)
 
-    return guarded
+    return check_access
 
 
-def identify(access: Access, request: web.Request, call: str) -> Identity:
+def authenticate_request(access: Access, request: web.Request, call: str) -> Identity:
     """Return the identity behind a request's credentials, or the anonymous identity for a public route.
 
     Raises:
         Problem: The credentials are missing or unknown (401).
     """
-    need = CALLS.get(call)
-    if need is not None and need.scope is Scope.NOBODY:
+    rule = ROUTE_ACCESS_RULES.get(call)
+    if rule is not None and rule.scope is AccessScope.NOBODY:
         return EVERYBODY
     if access.metrics_open and call == "GET /metrics":
         return EVERYBODY
-    written = request.headers.getall(hdrs.AUTHORIZATION, [])
+    authorization = request.headers.getall(hdrs.AUTHORIZATION, [])
     transport = request.transport
     certificate = None if transport is None else transport.get_extra_info("peercert")
-    identity = find(access, written, certificate)
+    identity = find(access, authorization, certificate)
     if identity is None:
-        raise unauthenticated()
+        raise build_unauthenticated_error()
     return identity
 
 
@@ -94,13 +99,13 @@ def find(
     """Look up the identity for an Authorization header or a verified client certificate, or return None."""
     if authorization:
         value = authorization[0]
-        if len(authorization) > 1 or value[: len(_SCHEME)].lower() != _SCHEME:
+        if len(authorization) > 1 or value[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
             return None
-        token = value[len(_SCHEME) :].strip()
-        shown = token.encode("utf-8", "surrogateescape")
-        if not shown or len(shown) > BEARER_BYTES_MAX:
+        token = value[len(_BEARER_PREFIX) :].strip()
+        token_bytes = token.encode("utf-8", "surrogateescape")
+        if not token_bytes or len(token_bytes) > BEARER_BYTES_MAX:
             return None
-        return access.of_bearer(shown)
+        return access.of_bearer(token_bytes)
     if certificate:
         entries = certificate.get("subjectAltName", ())
         uris = [value for kind, value in entries if kind == "URI"]
@@ -108,7 +113,7 @@ def find(
     return None
 
 
-def refuse_other_sites(headers: Mapping[str, str]) -> None:
+def reject_cross_origin(headers: Mapping[str, str]) -> None:
     """Reject a browser request from another origin with status 403, to prevent cross-site request forgery.
 
     Time 0: an operator's browser, on a node's machine or with a client certificate, opens another site. Time 1: that
@@ -116,10 +121,10 @@ def refuse_other_sites(headers: Mapping[str, str]) -> None:
     """
     origin = headers.get(hdrs.ORIGIN)
     if origin is not None and origin.partition("://")[2] != headers.get(hdrs.HOST):
-        raise forbidden()
+        raise build_forbidden_error()
 
 
-def unauthenticated() -> Problem:
+def build_unauthenticated_error() -> Problem:
     """Build the 401 error, whose fixed text reveals nothing about the credential."""
     detail = (
         "missing or unknown credential; send Authorization: Bearer <token> or a client certificate"

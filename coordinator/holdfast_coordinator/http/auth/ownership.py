@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.access import Identity
 
-_OF_A_SESSION: Final = (
+_SESSION_OPERATION_TYPES: Final = (
     Acquire,
     Cancel,
     Checkpoint,
@@ -44,36 +44,38 @@ _OF_A_SESSION: Final = (
     Release,
     RenewSession,
 )
-_PERSON: Final = b"holdfast session"
+_HASH_PERSONALIZATION: Final = b"holdfast session"
 
 O = TypeVar("O", bound="Operation")  # noqa: E741 - an operation
 
 
-def session_in_table(identity: Identity, session: str) -> str:
+def derive_scoped_session_id(identity: Identity, session: str) -> str:
     """Derive the lock table's session id by hashing the identity's name with the client's session id."""
     if identity.name is None:
         return session
     # Identity names contain no NUL, so the concatenation is unambiguous.
     digest = hashlib.blake2b(
-        f"{identity.name}\0{session}".encode(), digest_size=32, person=_PERSON
+        f"{identity.name}\0{session}".encode(), digest_size=32, person=_HASH_PERSONALIZATION
     ).digest()
     return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
-def owned(identity: Identity, operation: O) -> O:
+def scope_to_identity(identity: Identity, operation: O) -> O:
     """Return the operation with the client's session id replaced by the identity-scoped id."""
-    if identity.name is None or not isinstance(operation, _OF_A_SESSION):
+    if identity.name is None or not isinstance(operation, _SESSION_OPERATION_TYPES):
         return operation
-    session = session_in_table(identity, operation.session)
+    session = derive_scoped_session_id(identity, operation.session)
     return cast("O", replace(cast("Any", operation), session=session))
 
 
-def shown(identity: Identity, operation: Operation, outcome: Outcome) -> Outcome:
+def restore_client_session_id(
+    identity: Identity, operation: Operation, outcome: Outcome
+) -> Outcome:
     """Return the outcome with the session id that the client sent in `operation`, hiding the internal id."""
     if (
         identity.name is None
         or not isinstance(outcome, Granted | SessionOpened)
-        or not isinstance(operation, _OF_A_SESSION)
+        or not isinstance(operation, _SESSION_OPERATION_TYPES)
     ):
         return outcome
     return replace(outcome, session=operation.session)

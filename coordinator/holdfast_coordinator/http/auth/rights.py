@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-class Scope(Enum):
+class AccessScope(Enum):
     """The set of lock keys on which a route requires a right."""
 
     NOBODY = "nobody"
@@ -38,74 +38,76 @@ class Scope(Enum):
     """A route that needs the right on all keys."""
 
 
-class Need(NamedTuple):
+class AccessRule(NamedTuple):
     """The rights that a route requires, and whether its requests are audited."""
 
-    scope: Scope
+    scope: AccessScope
     right: Right | None = None
     audited: bool = False
     """Whether requests are written to the audit log, because they affect other clients or the cluster."""
-    also: Right | None = None
+    additional_right: Right | None = None
     """A second right that the route requires on the same keys."""
 
 
-_OPEN: Final = Need(Scope.NOBODY)
-_KNOWN: Final = Need(Scope.KNOWN)
-_OWN: Final = Need(Scope.SOME, Right.ACQUIRE)
-_READ: Final = Need(Scope.KEYS, Right.READ)
-_LIST: Final = Need(Scope.WITHIN, Right.READ)
-_FORCE: Final = Need(Scope.KEYS, Right.FORCE, audited=True)
-_ADMIN: Final = Need(Scope.ALL, Right.ADMIN, audited=True)
+_PUBLIC_RULE: Final = AccessRule(AccessScope.NOBODY)
+_AUTHENTICATED_RULE: Final = AccessRule(AccessScope.KNOWN)
+_OWN_SESSION_RULE: Final = AccessRule(AccessScope.SOME, Right.ACQUIRE)
+_READ_KEY_RULE: Final = AccessRule(AccessScope.KEYS, Right.READ)
+_LIST_KEYS_RULE: Final = AccessRule(AccessScope.WITHIN, Right.READ)
+_FORCE_RELEASE_RULE: Final = AccessRule(AccessScope.KEYS, Right.FORCE, audited=True)
+_ADMIN_RULE: Final = AccessRule(AccessScope.ALL, Right.ADMIN, audited=True)
 
-CALLS: Final[dict[str, Need]] = {
-    "POST /v1/sessions": _OWN,
-    "POST /v1/sessions/renew": _OWN,
-    "POST /v1/sessions/close": _OWN,
-    "POST /v1/locks/acquire": Need(Scope.KEYS, Right.ACQUIRE),
-    "POST /v1/locks/release": _OWN,
-    "POST /v1/locks/complete": _OWN,
-    "POST /v1/locks/checkpoint": _OWN,
-    "POST /v1/locks/cancel": _OWN,
-    "POST /v1/locks/late-write": Need(Scope.KEYS, Right.ACQUIRE),
-    "POST /v1/locks/force-release": _FORCE,
-    "POST /v1/locks/resolve": _FORCE,
-    "POST /v1/locks/read": _LIST,  # one key, or a listing
-    "GET /v1/locks": _LIST,
-    "GET /v1/locks/check": _READ,
-    "GET /v1/locks/explain": _READ,
-    "POST /v1/locks/explain": _READ,
-    "POST /v1/locks/top": _LIST,
-    "POST /v1/locks/wait-chain": _READ,
-    "POST /v1/sessions/read": _LIST,
-    "GET /v1/closed": _LIST,
-    "POST /v1/closed/read": _LIST,
-    "GET /v1/history": _READ,
-    "POST /v1/history/read": _READ,
+ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
+    "POST /v1/sessions": _OWN_SESSION_RULE,
+    "POST /v1/sessions/renew": _OWN_SESSION_RULE,
+    "POST /v1/sessions/close": _OWN_SESSION_RULE,
+    "POST /v1/locks/acquire": AccessRule(AccessScope.KEYS, Right.ACQUIRE),
+    "POST /v1/locks/release": _OWN_SESSION_RULE,
+    "POST /v1/locks/complete": _OWN_SESSION_RULE,
+    "POST /v1/locks/checkpoint": _OWN_SESSION_RULE,
+    "POST /v1/locks/cancel": _OWN_SESSION_RULE,
+    "POST /v1/locks/late-write": AccessRule(AccessScope.KEYS, Right.ACQUIRE),
+    "POST /v1/locks/force-release": _FORCE_RELEASE_RULE,
+    "POST /v1/locks/resolve": _FORCE_RELEASE_RULE,
+    "POST /v1/locks/read": _LIST_KEYS_RULE,  # one key, or a listing
+    "GET /v1/locks": _LIST_KEYS_RULE,
+    "GET /v1/locks/check": _READ_KEY_RULE,
+    "GET /v1/locks/explain": _READ_KEY_RULE,
+    "POST /v1/locks/explain": _READ_KEY_RULE,
+    "POST /v1/locks/top": _LIST_KEYS_RULE,
+    "POST /v1/locks/wait-chain": _READ_KEY_RULE,
+    "POST /v1/sessions/read": _LIST_KEYS_RULE,
+    "GET /v1/closed": _LIST_KEYS_RULE,
+    "POST /v1/closed/read": _LIST_KEYS_RULE,
+    "GET /v1/history": _READ_KEY_RULE,
+    "POST /v1/history/read": _READ_KEY_RULE,
     # An export's hash chain covers every record, so it cannot be filtered by key.
-    "GET /v1/history/export": Need(Scope.ALL, Right.READ),
-    "GET /v1/events": _LIST,
-    "GET /v1/cluster": _KNOWN,
-    "GET /v1/cluster/node": _KNOWN,
-    "GET /v1/cluster/findings": _KNOWN,
+    "GET /v1/history/export": AccessRule(AccessScope.ALL, Right.READ),
+    "GET /v1/events": _LIST_KEYS_RULE,
+    "GET /v1/cluster": _AUTHENTICATED_RULE,
+    "GET /v1/cluster/node": _AUTHENTICATED_RULE,
+    "GET /v1/cluster/findings": _AUTHENTICATED_RULE,
     # A backup contains every key, owner and result and the history, so `admin` alone is not enough.
-    "POST /v1/cluster/backup": Need(Scope.ALL, Right.ADMIN, audited=True, also=Right.READ),
-    "POST /v1/cluster/reload": _ADMIN,
-    "POST /v1/cluster/step-down": _ADMIN,
-    "POST /v1/cluster/replace-node": _ADMIN,
-    "POST /v1/cluster/members/add": _ADMIN,
-    "POST /v1/cluster/members/remove": _ADMIN,
-    "GET /v1/openapi.yaml": _KNOWN,
+    "POST /v1/cluster/backup": AccessRule(
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ
+    ),
+    "POST /v1/cluster/reload": _ADMIN_RULE,
+    "POST /v1/cluster/step-down": _ADMIN_RULE,
+    "POST /v1/cluster/replace-node": _ADMIN_RULE,
+    "POST /v1/cluster/members/add": _ADMIN_RULE,
+    "POST /v1/cluster/members/remove": _ADMIN_RULE,
+    "GET /v1/openapi.yaml": _AUTHENTICATED_RULE,
     # Probes reveal nothing sensitive, and supervisors and load balancers often have no credential.
-    "GET /healthz": _OPEN,
-    "GET /readyz": _OPEN,
+    "GET /healthz": _PUBLIC_RULE,
+    "GET /readyz": _PUBLIC_RULE,
     # Metrics are public only with `access.metrics_open`.
-    "GET /metrics": _KNOWN,
+    "GET /metrics": _AUTHENTICATED_RULE,
     # The console's static files contain no cluster data. Its API requests are authorized as usual.
-    "GET /": _OPEN,
-    "GET /ui": _OPEN,
-    "GET /ui/": _OPEN,
-    "GET /ui/{file}": _OPEN,
-    "GET /v1/stream": _KNOWN,  # each entry is authorized separately
+    "GET /": _PUBLIC_RULE,
+    "GET /ui": _PUBLIC_RULE,
+    "GET /ui/": _PUBLIC_RULE,
+    "GET /ui/{file}": _PUBLIC_RULE,
+    "GET /v1/stream": _AUTHENTICATED_RULE,  # each entry is authorized separately
 }
 
 
@@ -118,29 +120,31 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
     Raises:
         Problem: The identity lacks a required right (403).
     """
-    need = CALLS.get(call)
-    if need is None:
-        raise forbidden()
-    right = need.right
+    rule = ROUTE_ACCESS_RULES.get(call)
+    if rule is None:
+        raise build_forbidden_error()
+    right = rule.right
     if right is None:
         return
-    if need.scope is Scope.ALL:
-        if not all(identity.may_all(each) for each in (right, need.also) if each is not None):
-            raise forbidden()
+    if rule.scope is AccessScope.ALL:
+        if not all(
+            identity.may_all(each) for each in (right, rule.additional_right) if each is not None
+        ):
+            raise build_forbidden_error()
     elif not identity.has(right) or (
         keys is not None and not all(identity.may(right, key) for key in keys)
     ):
-        raise forbidden()
+        raise build_forbidden_error()
 
 
-def may_always(identity: Identity, call: str) -> bool:
+def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:
     """Return whether `identity` may use a route on every possible key."""
-    need = CALLS[call]
-    rights = (right for right in (need.right, need.also) if right is not None)
+    rule = ROUTE_ACCESS_RULES[call]
+    rights = (right for right in (rule.right, rule.additional_right) if right is not None)
     return all(identity.may_all(right) for right in rights)
 
 
-def readable(identity: Identity, prefix: str) -> tuple[str, ...]:
+def get_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
     """Return the sorted key prefixes within `prefix` that `identity` may read.
 
     Raises:
@@ -148,11 +152,11 @@ def readable(identity: Identity, prefix: str) -> tuple[str, ...]:
     """
     within = identity.within(Right.READ, prefix)
     if not within:
-        raise forbidden()
+        raise build_forbidden_error()
     return within
 
 
-def forbidden() -> Problem:
+def build_forbidden_error() -> Problem:
     """Build the 403 error, whose fixed text reveals nothing about keys or rights."""
     return Problem(
         Code.FORBIDDEN,

@@ -19,34 +19,36 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import BlockedView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
 
-Queued = TypeVar("Queued", bound="QueuedView")
+WaiterViewT = TypeVar("Queued", bound="QueuedView")
 
 
-def keys_shown(identity: Identity, keys: Iterable[str]) -> list[str]:
+def filter_readable_keys(identity: Identity, keys: Iterable[str]) -> list[str]:
     """Return the lock keys that `identity` may read."""
     return [key for key in keys if identity.may(Right.READ, key)]
 
 
-def lock_shown(identity: Identity, lock: LockState) -> LockState:
+def redact_lock_state(identity: Identity, lock: LockState) -> LockState:
     """Return a lock's state without the waiters' keys that `identity` may not read."""
     if identity.may_all(Right.READ):
         return lock
-    waiters = [_queued(identity, waiter) for waiter in lock.waiters]
+    waiters = [_redact_waiter(identity, waiter) for waiter in lock.waiters]
     return msgspec.structs.replace(lock, waiters=waiters)
 
 
-def explanation_shown(identity: Identity, explanation: ExplanationView) -> ExplanationView:
+def redact_explanation(identity: Identity, explanation: ExplanationView) -> ExplanationView:
     """Return a lock's explanation without the keys and blockers that `identity` may not read."""
     if identity.may_all(Right.READ):
         return explanation
     waiters = []
     for waiter in explanation.waiters:
         waits_for = [each for each in waiter.waits_for if identity.may(Right.READ, each.key)]
-        waiters.append(msgspec.structs.replace(_queued(identity, waiter), waits_for=waits_for))
+        waiters.append(
+            msgspec.structs.replace(_redact_waiter(identity, waiter), waits_for=waits_for)
+        )
     return msgspec.structs.replace(explanation, waiters=waiters)
 
 
-def cycle_shown(identity: Identity, cycle: Sequence[BlockedView]) -> list[BlockedView]:
+def redact_deadlock_cycle(identity: Identity, cycle: Sequence[BlockedView]) -> list[BlockedView]:
     """Return the steps of a deadlock cycle whose keys `identity` may acquire or read."""
     return [
         step
@@ -55,5 +57,5 @@ def cycle_shown(identity: Identity, cycle: Sequence[BlockedView]) -> list[Blocke
     ]
 
 
-def _queued(identity: Identity, waiter: Queued) -> Queued:
-    return msgspec.structs.replace(waiter, keys=keys_shown(identity, waiter.keys))
+def _redact_waiter(identity: Identity, waiter: WaiterViewT) -> WaiterViewT:
+    return msgspec.structs.replace(waiter, keys=filter_readable_keys(identity, waiter.keys))

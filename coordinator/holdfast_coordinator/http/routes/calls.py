@@ -21,11 +21,11 @@ from holdfast.protocol.problems import Problem, bad_request, of_refusal
 from holdfast.table.outcomes import Outcome, Refused
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth import ownership
-from holdfast_coordinator.http.auth.rights import forbidden
-from holdfast_coordinator.http.auth.visibility import cycle_shown
-from holdfast_coordinator.http.routes.late_writes import LateWrites
+from holdfast_coordinator.http.auth.rights import build_forbidden_error
+from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
+from holdfast_coordinator.http.routes.late_writes import LateWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
-from holdfast_coordinator.http.server.time_slices import Turns
+from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.types import NodePort, Unknown
 
 if TYPE_CHECKING:
@@ -52,10 +52,10 @@ B = TypeVar("B")
 O = TypeVar("O", bound=Outcome)  # noqa: E741 - an outcome
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
-P = TypeVar("P", bound="Stepwise")
+P = TypeVar("P", bound="IncrementalScan")
 
 
-class Stepwise(Protocol):
+class IncrementalScan(Protocol):
     """A search of the lock table that runs in steps of a few milliseconds."""
 
     def step(self, state: State) -> bool:
@@ -71,8 +71,8 @@ class Calls:
     machine_limits: Limits
     limits: HttpLimits
     new_session: Callable[[], str]
-    turns: Turns = field(default_factory=Turns)
-    late_writes: LateWrites = field(default_factory=LateWrites)
+    time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
+    late_writes: LateWriteLog = field(default_factory=LateWriteLog)
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
         """Submit an operation on behalf of `identity` and return its successful outcome.
@@ -80,9 +80,11 @@ class Calls:
         Raises:
             Problem: The outcome is not of the `expected` type.
         """
-        outcome = await self.node.submit(ownership.owned(identity, operation), identity.name or "")
+        outcome = await self.node.submit(
+            ownership.scope_to_identity(identity, operation), identity.name or ""
+        )
         if not isinstance(outcome, Unknown):
-            outcome = ownership.shown(identity, operation, outcome)
+            outcome = ownership.restore_client_session_id(identity, operation, outcome)
         if isinstance(outcome, expected):
             return outcome
         raise self.problem_of(identity, outcome)
@@ -92,10 +94,10 @@ class Calls:
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
         if isinstance(outcome, Refused) and outcome.code == Code.FORBIDDEN:
-            return forbidden()
+            return build_forbidden_error()
         problem = problem_of(outcome, self.node.session_ref)
         if problem.cycle:
-            problem.cycle = cycle_shown(identity, problem.cycle)
+            problem.cycle = redact_deadlock_cycle(identity, problem.cycle)
         return problem
 
     async def barrier(self) -> Machine:
@@ -114,67 +116,72 @@ class Calls:
             )
         raise of_refusal(refusal, self.node.session_ref)
 
-    async def look(self, look: Callable[[Machine], T]) -> T:
+    async def run_in_time_slice(self, read_table: Callable[[Machine], T]) -> T:
         """Run a slow function on the lock table in its own time slice, and return the result."""
-        await self.turns.next()
+        await self.time_slices.wait_for_slice()
         machine = await self.node.whole()
         began = self.metrics.now()
         try:
-            return look(machine)
+            return read_table(machine)
         finally:
-            self.turns.spend(self.metrics.now() - began)
+            self.time_slices.charge_time(self.metrics.now() - began)
 
     async def scan(
-        self, scan: P, consistency: queries.Consistency, show: Callable[[Machine, P], S]
+        self, scan: P, consistency: queries.Consistency, build_page: Callable[[Machine, P], S]
     ) -> S:
         """Run a lock table scan in time slices, and build the result page in the same slice as the last step."""
         if consistency == "linearizable":
             await self.barrier()
 
         def step(machine: Machine) -> S | None:
-            return show(machine, scan) if scan.step(machine.state) else None
+            return build_page(machine, scan) if scan.step(machine.state) else None
 
-        while (page := await self.look(step)) is None:
+        while (page := await self.run_in_time_slice(step)) is None:
             pass
         return page if consistency == "linearizable" else views.aged(page, self.node.lag_ms)
 
     async def read(
-        self, request: web.Request, consistency: queries.Consistency, look: Callable[[Machine], S]
+        self,
+        request: web.Request,
+        consistency: queries.Consistency,
+        read_table: Callable[[Machine], S],
     ) -> web.Response:
         """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
         if consistency == "local":
-            return answer(request, views.aged(look(await self.node.whole()), self.node.lag_ms))
-        return answer(request, look(await self.barrier()))
+            return build_response(
+                request, views.aged(read_table(await self.node.whole()), self.node.lag_ms)
+            )
+        return build_response(request, read_table(await self.barrier()))
 
 
-def post(path: str, handler: Handler) -> web.RouteDef:
+def define_post_route(path: str, handler: Handler) -> web.RouteDef:
     """Define a POST route that supports `Expect: 100-continue`."""
-    return web.post(path, handler, expect_handler=_expect)
+    return web.post(path, handler, expect_handler=_handle_expect_header)
 
 
-def query(request: web.Request, allowed: frozenset[str]) -> dict[str, str]:
+def parse_query(request: web.Request, allowed: frozenset[str]) -> dict[str, str]:
     """Parse the request's query string, rejecting parameters that are not in `allowed`."""
     return queries.parse(request.rel_url.raw_query_string, allowed)
 
 
-def answer(request: web.BaseRequest, body: Any, status: int = 200) -> web.Response:
+def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> web.Response:
     """Build an HTTP response in JSON or msgpack, according to the request's Accept header."""
     if media.wants_msgpack(request.headers.get(hdrs.ACCEPT)):
         return web.Response(body=_encode_msgpack(body), status=status, headers=_MSGPACK_HEADERS)
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
-async def body_of(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body_without_query(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
-        query(request, queries.NONE)
-    return await decoded(request, decode)
+        parse_query(request, queries.NONE)
+    return await read_body(request, decode)
 
 
-async def decoded(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode a JSON or msgpack request body, enforcing the size and time limits."""
     headers = request.headers
-    msgpack = media.body_is_msgpack(headers.get(hdrs.CONTENT_TYPE))
+    msgpack = media.is_msgpack_content_type(headers.get(hdrs.CONTENT_TYPE))
     if headers.get(hdrs.CONTENT_ENCODING, "identity").lower() != "identity":
         # Refusing compression rules out decompression bombs; lock requests are small anyway.
         detail = "compressed requests are not supported; send the body without Content-Encoding"
@@ -189,16 +196,16 @@ async def decoded(request: web.Request, decode: Callable[..., B]) -> B:
             async with asyncio.timeout(BODY_READ_SECONDS_MAX):
                 data = await request.read()
         except TimeoutError:
-            raise _slow_body() from None
+            raise _build_body_timeout_error() from None
     return decode(data, msgpack=msgpack)
 
 
-def _slow_body() -> Problem:
+def _build_body_timeout_error() -> Problem:
     detail = f"the request body did not arrive within {BODY_READ_SECONDS_MAX:g} s; retry"
     return Problem(Code.BAD_REQUEST, detail, field=bodies.BODY, headers={"Connection": "close"})
 
 
-async def _expect(request: web.Request) -> web.StreamResponse | None:
+async def _handle_expect_header(request: web.Request) -> web.StreamResponse | None:
     """Send `100 Continue` if the Expect header requests it, and reject any other expectation."""
     if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -206,4 +213,6 @@ async def _expect(request: web.Request) -> web.StreamResponse | None:
         request.writer.output_size = 0
         return None
     # Expect handlers run outside the middleware, so return the error instead of raising.
-    return problem_responses.response(bad_request("Expect", "must be 100-continue or omitted"))
+    return problem_responses.build_error_response(
+        bad_request("Expect", "must be 100-continue or omitted")
+    )

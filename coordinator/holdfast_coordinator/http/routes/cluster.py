@@ -10,13 +10,20 @@ from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 from holdfast_coordinator.access import Right
-from holdfast_coordinator.http.auth.authentication import audit_of, identity_of
-from holdfast_coordinator.http.auth.rights import forbidden
-from holdfast_coordinator.http.routes.calls import Calls, answer, body_of, decoded, post, query
+from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
+from holdfast_coordinator.http.auth.rights import build_forbidden_error
+from holdfast_coordinator.http.routes.calls import (
+    Calls,
+    build_response,
+    define_post_route,
+    parse_query,
+    read_body,
+    read_body_without_query,
+)
 from holdfast_coordinator.http.routes.report_views import (
     NodeReportView,
-    cluster_view,
-    node_report_view,
+    build_cluster_view,
+    build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
@@ -30,87 +37,87 @@ Hashing blocks the node for about 5 microseconds per record: 0.1 s at this limit
 """
 
 
-class ClusterCalls:
+class ClusterHandlers:
     """HTTP handlers for cluster status, administration and monitoring."""
 
-    def __init__(self, calls: Calls, openapi: bytes) -> None:
-        self._calls = calls
+    def __init__(self, context: Calls, openapi: bytes) -> None:
+        self._context = context
         self._openapi = openapi
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes for cluster status, administration and monitoring."""
         return [
-            web.get("/v1/cluster", self.cluster),
-            web.get("/v1/cluster/node", self.node_report),
-            post("/v1/cluster/step-down", self.step_down),
-            post("/v1/cluster/replace-node", self.replace_node),
-            post("/v1/cluster/reload", self.reload_peer_addresses),
-            web.get("/v1/openapi.yaml", self.openapi),
-            web.get("/healthz", self.healthz),
-            web.get("/readyz", self.readyz),
+            web.get("/v1/cluster", self.get_cluster_status),
+            web.get("/v1/cluster/node", self.get_node_report),
+            define_post_route("/v1/cluster/step-down", self.step_down),
+            define_post_route("/v1/cluster/replace-node", self.replace_node),
+            define_post_route("/v1/cluster/reload", self.reload_peer_addresses),
+            web.get("/v1/openapi.yaml", self.get_openapi_document),
+            web.get("/healthz", self.check_liveness),
+            web.get("/readyz", self.check_readiness),
             web.get("/metrics", self.get_metrics),
         ]
 
-    async def cluster(self, request: web.Request) -> web.Response:
+    async def get_cluster_status(self, request: web.Request) -> web.Response:
         """Respond with the cluster's status and, if an administrator requests it, a hash of the lock table."""
-        values = query(request, queries.CLUSTER)
+        values = parse_query(request, queries.CLUSTER)
         wants_hash = queries.wants_state_hash(values)
-        if wants_hash and not identity_of(request).may_all(Right.ADMIN):
-            raise forbidden()  # hashing blocks the node
-        machine = await self._calls.node.whole()
-        state_hash = _state_hash(machine) if wants_hash else None
+        if wants_hash and not get_identity(request).may_all(Right.ADMIN):
+            raise build_forbidden_error()  # hashing blocks the node
+        machine = await self._context.node.whole()
+        state_hash = _compute_state_hash(machine) if wants_hash else None
         # Do not await here: the hash must match the reported applied index.
-        return answer(request, cluster_view(self._calls.node.status(), state_hash))
+        return build_response(request, build_cluster_view(self._context.node.status(), state_hash))
 
-    async def node_report(self, request: web.Request) -> web.Response:
+    async def get_node_report(self, request: web.Request) -> web.Response:
         """Respond with this node's diagnostic report."""
-        query(request, queries.NONE)
-        return answer(request, await read_node_report(self._calls))
+        parse_query(request, queries.NONE)
+        return build_response(request, await read_node_report(self._context))
 
     async def step_down(self, request: web.Request) -> web.Response:
         """Transfer leadership to another node and respond with the new leader's name."""
-        query(request, queries.NONE)
+        parse_query(request, queries.NONE)
         if request.body_exists:
-            body = await decoded(request, bodies.decode_step_down)
-            audit_of(request).update(operations.step_down(body))
+            body = await read_body(request, bodies.decode_step_down)
+            get_audit_fields(request).update(operations.step_down(body))
         with translate_admin_refusal():
-            leader = await self._calls.node.step_down()
-        audit_of(request).update(leader=leader)
-        return answer(request, views.SteppedDown(leader))
+            leader = await self._context.node.step_down()
+        get_audit_fields(request).update(leader=leader)
+        return build_response(request, views.SteppedDown(leader))
 
     async def replace_node(self, request: web.Request) -> web.Response:
         """Allow a cluster member to rejoin with a new data directory."""
-        body = await body_of(request, bodies.decode_replace)
-        names = [member.name for member in self._calls.node.status().nodes]
+        body = await read_body_without_query(request, bodies.decode_replace)
+        names = [member.name for member in self._context.node.status().nodes]
         if body.node not in names:
             raise bad_request(
                 "node", f"is not a node of this cluster; its nodes: {', '.join(names)}"
             )
-        audit_of(request).update(node=body.node)
+        get_audit_fields(request).update(node=body.node)
         with translate_admin_refusal():
-            await self._calls.node.replace_node(body.node)
-        return answer(request, views.NodeReplaced(body.node))
+            await self._context.node.replace_node(body.node)
+        return build_response(request, views.NodeReplaced(body.node))
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:
         """Reload the other nodes' addresses from the configuration and respond with their epoch."""
-        query(request, queries.NONE)
+        parse_query(request, queries.NONE)
         with translate_admin_refusal():
-            epoch = await self._calls.node.reload()
-        return answer(request, views.Reloaded(epoch))
+            epoch = await self._context.node.reload()
+        return build_response(request, views.Reloaded(epoch))
 
-    async def openapi(self, request: web.Request) -> web.Response:
+    async def get_openapi_document(self, request: web.Request) -> web.Response:
         """Respond with the OpenAPI specification."""
         return web.Response(body=self._openapi, content_type="application/yaml")
 
-    async def healthz(self, request: web.Request) -> web.Response:
+    async def check_liveness(self, request: web.Request) -> web.Response:
         """Respond to the liveness probe, which succeeds whenever the process is serving."""
-        return answer(request, views.Alive(alive=True))
+        return build_response(request, views.Alive(alive=True))
 
-    async def readyz(self, request: web.Request) -> web.Response:
+    async def check_readiness(self, request: web.Request) -> web.Response:
         """Respond to the readiness probe, which fails if the node has no leader or lags behind the log."""
-        if self._calls.node.is_ready:
-            return answer(request, views.Ready(ready=True))
-        if self._calls.node.status().leader is None:
+        if self._context.node.is_ready:
+            return build_response(request, views.Ready(ready=True))
+        if self._context.node.status().leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
         raise Problem(
             Code.OVERLOADED,
@@ -119,22 +126,22 @@ class ClusterCalls:
 
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
-        await self._calls.node.whole()  # the collectors read the lock table
+        await self._context.node.whole()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
-        body, content_type = self._calls.metrics.render(accept)
+        body, content_type = self._context.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
 
-async def read_node_report(calls: Calls) -> NodeReportView:
+async def read_node_report(context: Calls) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
-    node = calls.node
+    node = context.node
     machine = await node.whole()
-    return node_report_view(
+    return build_node_report_view(
         node.status(), node.report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
     )
 
 
-def _state_hash(machine: Machine) -> bytes:
+def _compute_state_hash(machine: Machine) -> bytes:
     counts = machine.counts()
     remembered = counts.sessions + counts.holds + counts.waiters
     if remembered + counts.previous + counts.ended_sessions > STATE_HASH_ITEMS_MAX:

@@ -22,79 +22,79 @@ from holdfast.protocol import fields, queries
 from holdfast.protocol.history_views import AtEvent, GoneEvent
 from holdfast.protocol.watching import begin_after, events_under
 from holdfast.table.event_log import NoLongerKept
-from holdfast_coordinator.http.auth.authentication import identity_of
-from holdfast_coordinator.http.auth.rights import readable
-from holdfast_coordinator.http.routes.calls import Calls, query
+from holdfast_coordinator.http.auth.authentication import get_identity
+from holdfast_coordinator.http.auth.rights import get_readable_prefixes
+from holdfast_coordinator.http.routes.calls import Calls, parse_query
 from holdfast_coordinator.http.server.chunked_response import (
-    PIECE_BYTES,
-    Patience,
-    SlowReader,
-    Stream,
+    WRITE_CHUNK_BYTES,
+    ChunkedResponse,
+    SlowReaderError,
+    StreamTimeouts,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from holdfast.table.event_log import Record
-    from holdfast_coordinator.http.stream.watchers import Watchers
+    from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
-MEDIA_EVENTS: Final = "text/event-stream"
+EVENT_STREAM_MEDIA_TYPE: Final = "text/event-stream"
 
-_HEADERS: Final = {
-    "Content-Type": MEDIA_EVENTS,
+_RESPONSE_HEADERS: Final = {
+    "Content-Type": EVENT_STREAM_MEDIA_TYPE,
     "Cache-Control": "no-store",
     "X-Accel-Buffering": "no",  # stops nginx from buffering events
 }
-_encode = msgspec.json.Encoder().encode
+_encode_json = msgspec.json.Encoder().encode
 
 
-class EventCalls:
+class EventHandlers:
     """The HTTP handler that streams lock events as server-sent events."""
 
-    def __init__(self, calls: Calls, watchers: Watchers, patience: Patience) -> None:
-        self._calls = calls
-        self._node = calls.node
+    def __init__(self, context: Calls, watchers: WatcherRegistry, timeouts: StreamTimeouts) -> None:
+        self._context = context
+        self._node = context.node
         self._watchers = watchers
-        self._patience = patience
+        self._timeouts = timeouts
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP route for server-sent events."""
-        return [web.get("/v1/events", self.events, allow_head=False)]
+        return [web.get("/v1/events", self.watch_events, allow_head=False)]
 
-    async def events(self, request: web.Request) -> web.StreamResponse:
+    async def watch_events(self, request: web.Request) -> web.StreamResponse:
         """Stream the lock events under a key prefix, resuming after `Last-Event-ID` if present."""
-        values = query(request, queries.EVENTS)
-        prefixes = readable(identity_of(request), fields.prefix(values.get("prefix")))
+        values = parse_query(request, queries.EVENTS)
+        prefixes = get_readable_prefixes(get_identity(request), fields.prefix(values.get("prefix")))
         after = queries.revision(values)
         resumed = queries.last_event_id(request.headers.get(queries.LAST_EVENT_ID))
         # A reconnecting client repeats its original URL, so Last-Event-ID takes precedence.
-        after = await start_after(self._calls, after if resumed is None else resumed)
+        after = await resolve_start_revision(self._context, after if resumed is None else resumed)
         watchers = self._watchers
-        watchers.enter(self._calls.limits.watchers_max)
+        watchers.register(self._context.limits.watchers_max)
         try:
-            return await self._follow(request, prefixes, after)
+            return await self._serve_event_stream(request, prefixes, after)
         finally:
-            watchers.leave()
+            watchers.unregister()
 
-    async def _follow(
+    async def _serve_event_stream(
         self, request: web.Request, prefixes: tuple[str, ...], after: int
     ) -> web.StreamResponse:
-        stream = Stream(request, _HEADERS, self._patience.slow_reader_seconds)
-        await stream.begin()
+        stream = ChunkedResponse(request, _RESPONSE_HEADERS, self._timeouts.slow_reader_seconds)
+        await stream.send_headers()
         event_log = (await self._node.whole()).event_log
         at = AtEvent(after, event_log.first_revision, self._node.status().node)
         try:
-            await stream.send(event("at", at, after))
-            gone = await self._send_what_comes(stream, prefixes, after)
-        except SlowReader:
-            gone = await self._gone(
+            await stream.send(encode_event("at", at, after))
+            gone = await self._send_events(stream, prefixes, after)
+        except SlowReaderError:
+            gone = await self._build_final_event(
                 "slow_reader", "the client read events too slowly; reconnect with Last-Event-ID"
             )
-        await stream.end(event("gone", gone, None))
+        await stream.finish(encode_event("gone", gone, None))
         return stream.response
 
-    async def _send_what_comes(
-        self, stream: Stream, prefixes: tuple[str, ...], after: int
+    async def _send_events(
+        self, stream: ChunkedResponse, prefixes: tuple[str, ...], after: int
     ) -> GoneEvent:
         """Send events and heartbeats until the stream must end, and return the final event that gives the reason.
 
@@ -102,59 +102,59 @@ class EventCalls:
             SlowReaderError: The client stopped reading.
         """
         watchers, loop = self._watchers, asyncio.get_running_loop()
-        heartbeat_seconds = self._patience.heartbeat_seconds
-        quiet_until = loop.time() + heartbeat_seconds
+        heartbeat_seconds = self._timeouts.heartbeat_seconds
+        next_heartbeat_at = loop.time() + heartbeat_seconds
         while not watchers.stopping:
             try:
                 records = await watchers.read(after)
             except NoLongerKept:
                 detail = "unread events were dropped from the event log; read the locks again and start a new watch"
-                return await self._gone("no_longer_kept", detail)
+                return await self._build_final_event("no_longer_kept", detail)
             if records:
                 after = records[-1].revision
-                for data in _pieces(records, prefixes):
+                for data in _encode_event_chunks(records, prefixes):
                     await stream.send(data)
-                    quiet_until = loop.time() + heartbeat_seconds
-            if loop.time() >= quiet_until:
+                    next_heartbeat_at = loop.time() + heartbeat_seconds
+            if loop.time() >= next_heartbeat_at:
                 # The id lets the client resume from here even if no event matched its prefix.
                 await stream.send(b": alive\nid: %d\n\n" % after)
-                quiet_until = loop.time() + heartbeat_seconds
+                next_heartbeat_at = loop.time() + heartbeat_seconds
             else:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(quiet_until):
-                        await watchers.grown(after)
-        return await self._gone("stopping", "this node is stopping: use another one")
+                    async with asyncio.timeout_at(next_heartbeat_at):
+                        await watchers.wait_for_events(after)
+        return await self._build_final_event("stopping", "this node is stopping: use another one")
 
-    async def _gone(self, reason: str, detail: str) -> GoneEvent:
-        self._calls.metrics.count_watch_ended(reason)
+    async def _build_final_event(self, reason: str, detail: str) -> GoneEvent:
+        self._context.metrics.count_watch_ended(reason)
         return GoneEvent(reason, detail, (await self._node.whole()).event_log.first_revision)
 
 
-async def start_after(calls: Calls, after: int | None) -> int:
+async def resolve_start_revision(context: Calls, after: int | None) -> int:
     """Return the revision after which an event watch starts.
 
     Raises:
         Problem: The events following `after` were dropped, or the revision is not from this cluster.
     """
-    event_log = (await calls.node.whole()).event_log
+    event_log = (await context.node.whole()).event_log
     if after is not None and after > event_log.last_revision:
         # Either this node lags behind the client's previous node, or the revision is from another cluster.
-        event_log = (await calls.barrier()).event_log
+        event_log = (await context.barrier()).event_log
     return begin_after(event_log, after)
 
 
-def event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes:
+def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes:
     """Encode one server-sent event, with its JSON data on a single line."""
     head = b"" if revision is None else b"id: %d\n" % revision
-    return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode(data))
+    return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode_json(data))
 
 
-def _pieces(records: Iterable[Record], prefixes: tuple[str, ...]) -> Iterator[bytes]:
+def _encode_event_chunks(records: Iterable[Record], prefixes: tuple[str, ...]) -> Iterator[bytes]:
     """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
     piece = bytearray()
     for each in events_under(prefixes, records):
-        piece += event(each.kind, each, each.revision)
-        if len(piece) >= PIECE_BYTES:
+        piece += encode_event(each.kind, each, each.revision)
+        if len(piece) >= WRITE_CHUNK_BYTES:
             yield bytes(piece)
             piece.clear()
     if piece:

@@ -14,40 +14,40 @@ from holdfast.results.reports import report_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-ONE_IS_ENOUGH: Final = frozenset(
+SINGLE_NODE_CHECKS: Final = frozenset(
     {"majority", "data directory", "lag", "disk", "disk space", "certificates", "done records"}
 )
 """Names of the health checks that need only one node's report."""
 
 
-def findings(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
+def diagnose_node(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
     """Return the health problems found in a node's report, most severe first.
 
     `now_ms` is the Unix time in milliseconds, for checking certificate expiry.
     """
-    look = Round((report_of(report, 0.0, 0.0),))
+    sample = Round((report_of(report, 0.0, 0.0),))
     found = [
         each
-        for each in diagnose(look, look, now_ms=now_ms)
-        if each.severity != "ok" and each.check in ONE_IS_ENOUGH
+        for each in diagnose(sample, sample, now_ms=now_ms)
+        if each.severity != "ok" and each.check in SINGLE_NODE_CHECKS
     ]
-    if look.reports[0].leader is not None:
+    if sample.reports[0].leader is not None:
         return found
     # The peers look down from here, but may have a quorum without this node.
     rest = [each for each in found if each.check not in ("majority", "lag")]
-    return [_alone(report), *rest]
+    return [_build_no_leader_finding(report), *rest]
 
 
-def _alone(report: Mapping[str, Any]) -> Finding:
+def _build_no_leader_finding(report: Mapping[str, Any]) -> Finding:
     node = str(report["node"])
-    away = [peer["name"] for peer in report["peers"] if not peer["connected"]]
+    unreachable = [peer["name"] for peer in report["peers"] if not peer["connected"]]
     seen = "this node knows no leader and cannot grant locks"
-    if not away:
+    if not unreachable:
         advice = "a leader election is in progress; if it does not finish, check the nodes' logs"
         return Finding("leader", "bad", (node,), seen, advice)
     advice = (
-        f"open the console of {' or '.join(away)}. If the cluster works there, repair the network of {node}; "
+        f"open the console of {' or '.join(unreachable)}. If the cluster works there, repair the network of {node}; "
         "otherwise start the nodes that are down"
     )
-    seen = f"{seen}. It cannot reach {', '.join(away)}"
+    seen = f"{seen}. It cannot reach {', '.join(unreachable)}"
     return Finding("leader", "bad", (node,), seen, advice)

@@ -19,11 +19,17 @@ from holdfast.protocol.history_views import (
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.views import aged
 from holdfast.wire import Code
-from holdfast_coordinator.http.auth.authentication import identity_of
+from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
-from holdfast_coordinator.http.auth.visibility import explanation_shown, keys_shown
-from holdfast_coordinator.http.routes.calls import Calls, answer, decoded, post, query
-from holdfast_coordinator.http.server.chunked_response import SlowReader, Stream
+from holdfast_coordinator.http.auth.visibility import filter_readable_keys, redact_explanation
+from holdfast_coordinator.http.routes.calls import (
+    Calls,
+    build_response,
+    define_post_route,
+    parse_query,
+    read_body,
+)
+from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -37,85 +43,89 @@ _EXPORT_HEADERS: Final = {
 }
 
 
-class HistoryCalls:
+class HistoryHandlers:
     """HTTP handlers for lock history, lock explanations and event log export."""
 
-    def __init__(self, calls: Calls, slow_reader_seconds: float) -> None:
-        self._calls = calls
+    def __init__(self, context: Calls, slow_reader_seconds: float) -> None:
+        self._context = context
         self._slow_reader_seconds = slow_reader_seconds
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes for lock history, explanations and export."""
         return [
             web.get("/v1/locks/explain", self.explain_from_query),
-            post("/v1/locks/explain", self.read_explain),
+            define_post_route("/v1/locks/explain", self.explain_from_body),
             web.get("/v1/history", self.get_history),
-            post("/v1/history/read", self.read_history),
-            web.get("/v1/history/export", self.export, allow_head=False),
+            define_post_route("/v1/history/read", self.read_history),
+            web.get("/v1/history/export", self.export_event_log, allow_head=False),
         ]
 
     async def explain_from_query(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the query string."""
-        values = query(request, queries.EXPLAIN)
+        values = parse_query(request, queries.EXPLAIN)
         consistency = queries.consistency(values)
-        wanted = bodies.ExplainBody(queries.required(values, "key"))
-        return await self._explain(request, wanted, consistency)
+        body = bodies.ExplainBody(queries.required(values, "key"))
+        return await self._respond_with_explanation(request, body, consistency)
 
-    async def read_explain(self, request: web.Request) -> web.Response:
+    async def explain_from_body(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the request body."""
-        consistency = queries.consistency(query(request, queries.CONSISTENCY))
-        wanted = await decoded(request, bodies.decode_explain)
-        return await self._explain(request, wanted, consistency)
+        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        body = await read_body(request, bodies.decode_explain)
+        return await self._respond_with_explanation(request, body, consistency)
 
-    async def _explain(
-        self, request: web.Request, wanted: bodies.ExplainBody, consistency: queries.Consistency
+    async def _respond_with_explanation(
+        self, request: web.Request, body: bodies.ExplainBody, consistency: queries.Consistency
     ) -> web.Response:
-        calls = self._calls
-        node, shown_max = calls.node, calls.limits.waiters_shown_max
-        key = operations.explain(wanted)
-        identity = identity_of(request)
+        context = self._context
+        node, shown_max = context.node, context.limits.waiters_shown_max
+        key = operations.explain(body)
+        identity = get_identity(request)
         authorize(identity, "GET /v1/locks/explain", (key,))
 
         def explanation(machine: Machine) -> ExplanationView:
             found = machine.explain(key, shown_max)
             view = explanation_view(found, node.session_ref, shown_max)
-            late = calls.late_writes.latest(lambda each: each.key == key)
+            late = context.late_writes.find_recent(lambda each: each.key == key)
             view = msgspec.structs.replace(view, late_writes=late)
-            return explanation_shown(identity, view)
+            return redact_explanation(identity, view)
 
         if consistency == "linearizable":
-            await calls.barrier()
-        found = await calls.look(explanation)
-        return answer(request, aged(found, node.lag_ms) if consistency == "local" else found)
+            await context.barrier()
+        found = await context.run_in_time_slice(explanation)
+        return build_response(
+            request, aged(found, node.lag_ms) if consistency == "local" else found
+        )
 
     async def get_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the query string."""
-        values = query(request, queries.HISTORY)
+        values = parse_query(request, queries.HISTORY)
         consistency = queries.consistency(values)
-        return await self._history(request, queries.history(values), consistency)
+        return await self._respond_with_history(request, queries.history(values), consistency)
 
     async def read_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the request body."""
-        consistency = queries.consistency(query(request, queries.CONSISTENCY))
-        wanted = await decoded(request, bodies.decode_history)
-        return await self._history(request, wanted, consistency)
+        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        body = await read_body(request, bodies.decode_history)
+        return await self._respond_with_history(request, body, consistency)
 
-    async def _history(
-        self, request: web.Request, wanted: bodies.HistoryBody, consistency: queries.Consistency
+    async def _respond_with_history(
+        self, request: web.Request, body: bodies.HistoryBody, consistency: queries.Consistency
     ) -> web.Response:
-        calls, node = self._calls, self._calls.node
-        read = operations.read_history(wanted, calls.limits.list_limit_max)
-        identity = identity_of(request)
+        context, node = self._context, self._context.node
+        read = operations.read_history(body, context.limits.list_limit_max)
+        identity = get_identity(request)
         authorize(identity, "GET /v1/history", (read.key,))
         if consistency == "linearizable":
-            await calls.barrier()
+            await context.barrier()
         search = HistorySearch(read)
-        while not await calls.look(lambda machine: search.step(machine.event_log)):
+        while not await context.run_in_time_slice(lambda machine: search.step(machine.event_log)):
             pass
         event_log = (await node.whole()).event_log
         first, last = event_log.first_revision, event_log.last_revision
-        records = [record_view(each, keys_shown(identity, each.keys)) for each in search.found]
-        late = calls.late_writes.latest(
+        records = [
+            record_view(each, filter_readable_keys(identity, each.keys)) for each in search.found
+        ]
+        late = context.late_writes.find_recent(
             lambda each: (
                 each.key == read.key
                 and (read.from_ms or 0) <= each.wall_ms
@@ -123,26 +133,28 @@ class HistoryCalls:
             )
         )
         page = HistoryPage(read.key, records, search.following, first, last, late)
-        return answer(request, aged(page, node.lag_ms) if consistency == "local" else page)
+        return build_response(request, aged(page, node.lag_ms) if consistency == "local" else page)
 
-    async def export(self, request: web.Request) -> web.StreamResponse:
+    async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
 
         Blocks are immutable, so those dropped during the export are still sent. Each block gets its own time slice,
         because a fast reader causes no pauses and converting a full log takes about one election timeout.
         """
-        after = queries.revision(query(request, queries.EXPORT)) or 0
-        event_log = (await self._calls.barrier()).event_log
+        after = queries.revision(parse_query(request, queries.EXPORT)) or 0
+        event_log = (await self._context.barrier()).event_log
         if after + 1 < event_log.first_revision and after > 0:
             detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"
             raise Problem(Code.NO_LONGER_KEPT, detail, first_revision=event_log.first_revision)
-        stream = Stream(request, _EXPORT_HEADERS, self._slow_reader_seconds)
-        pieces = export(event_log, self._calls.node.status().cluster, after)
-        await stream.begin()
+        stream = ChunkedResponse(request, _EXPORT_HEADERS, self._slow_reader_seconds)
+        pieces = export(event_log, self._context.node.status().cluster, after)
+        await stream.send_headers()
         try:
-            while (piece := await self._calls.look(lambda _: next(pieces, None))) is not None:
+            while (
+                piece := await self._context.run_in_time_slice(lambda _: next(pieces, None))
+            ) is not None:
                 await stream.send(piece)
-            await stream.end(b"")
-        except SlowReader:
-            stream.cut_off()
+            await stream.finish(b"")
+        except SlowReaderError:
+            stream.abort()
         return stream.response

@@ -11,15 +11,19 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
-from holdfast_coordinator.http.auth.authentication import identity_of
-from holdfast_coordinator.http.routes.calls import answer, body_of, post
+from holdfast_coordinator.http.auth.authentication import get_identity
+from holdfast_coordinator.http.routes.calls import (
+    build_response,
+    define_post_route,
+    read_body_without_query,
+)
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from holdfast_coordinator.http.routes.calls import Calls, Handler
 
-PATHS: Final = (
+SESSION_AND_HOLD_PATHS: Final = (
     "/sessions",
     "/sessions/renew",
     "/sessions/close",
@@ -30,26 +34,27 @@ PATHS: Final = (
 )
 
 
-class ChangeCalls:
+class SessionAndHoldHandlers:
     """HTTP handlers that open, renew and close sessions, and release, complete, checkpoint and cancel locks."""
 
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
+    def __init__(self, context: Calls) -> None:
+        self._context = context
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes that change the client's own session or held locks."""
         return [
-            post(wire.API_PREFIX + path, self._handler(wire.API_PREFIX + path)) for path in PATHS
+            define_post_route(wire.API_PREFIX + path, self._create_handler(wire.API_PREFIX + path))
+            for path in SESSION_AND_HOLD_PATHS
         ]
 
-    def _handler(self, path: str) -> Handler:
-        calls, call = self._calls, CALLS[path]
+    def _create_handler(self, path: str) -> Handler:
+        context, call = self._context, CALLS[path]
         decode = Decoder(call.body).decode
 
         async def handle(request: web.Request) -> web.Response:
-            body = await body_of(request, decode)
-            operation = call.operation(body, calls.new_session, calls.machine_limits)
-            outcome = await calls.submit(identity_of(request), operation, call.success)
-            return answer(request, call.answer(outcome), call.status)
+            body = await read_body_without_query(request, decode)
+            operation = call.operation(body, context.new_session, context.machine_limits)
+            outcome = await context.submit(get_identity(request), operation, call.success)
+            return build_response(request, call.answer(outcome), call.status)
 
         return handle

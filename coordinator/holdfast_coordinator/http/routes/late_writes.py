@@ -16,27 +16,29 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.bodies import LateWriteBody
 
-KEPT_MAX: Final = 1_000
+STORED_REPORTS_MAX: Final = 1_000
 """Maximum late-write reports kept in memory: under 1 MB, searchable in 0.1 ms."""
 
-SHOWN_MAX: Final = 20
+REPORTS_PER_RESPONSE_MAX: Final = 20
 """Maximum late-write reports in one response; the newest are chosen."""
 
 
-class LateWrites:
+class LateWriteLog:
     """A bounded in-memory log of writes that were rejected for a stale fencing token."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, int], LateWriteView] = {}
 
-    def note(self, told: LateWriteBody) -> None:
+    def record_report(self, body: LateWriteBody) -> None:
         """Store a report of a rejected write, ignoring duplicates and evicting the oldest report when full."""
         wall_ms = int(datetime.now(UTC).timestamp() * 1000)  # diagnostic only
-        report = LateWriteView(told.key, told.fence, told.highest, wall_ms)
-        self._reports.setdefault((told.key, told.fence), report)
-        if len(self._reports) > KEPT_MAX:
+        report = LateWriteView(body.key, body.fence, body.highest, wall_ms)
+        self._reports.setdefault((body.key, body.fence), report)
+        if len(self._reports) > STORED_REPORTS_MAX:
             del self._reports[next(iter(self._reports))]
 
-    def latest(self, is_wanted: Callable[[LateWriteView], bool]) -> list[LateWriteView]:
+    def find_recent(self, matches: Callable[[LateWriteView], bool]) -> list[LateWriteView]:
         """Return the most recent late-write reports that match a predicate, oldest first."""
-        return [each for each in self._reports.values() if is_wanted(each)][-SHOWN_MAX:]
+        return [each for each in self._reports.values() if matches(each)][
+            -REPORTS_PER_RESPONSE_MAX:
+        ]

@@ -16,18 +16,24 @@ from aiohttp import web
 from holdfast.protocol import bodies, operations, queries
 from holdfast.table.top import TopKeys, TopSessions, owner_of, wait_chain
 from holdfast_coordinator.access import Right
-from holdfast_coordinator.http.auth.authentication import identity_of
-from holdfast_coordinator.http.auth.rights import authorize, readable
-from holdfast_coordinator.http.auth.visibility import keys_shown
-from holdfast_coordinator.http.routes.calls import Calls, answer, decoded, post, query
+from holdfast_coordinator.http.auth.authentication import get_identity
+from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
+from holdfast_coordinator.http.auth.visibility import filter_readable_keys
+from holdfast_coordinator.http.routes.calls import (
+    Calls,
+    build_response,
+    define_post_route,
+    parse_query,
+    read_body,
+)
 from holdfast_coordinator.http.routes.cluster import read_node_report
-from holdfast_coordinator.http.routes.findings import findings
+from holdfast_coordinator.http.routes.findings import diagnose_node
 from holdfast_coordinator.http.routes.overview_views import (
-    SHOWN_IN_LIST,
-    Findings,
+    ITEMS_PER_SESSION_MAX,
     FindingView,
+    HealthFindings,
+    OverviewBuilder,
     SessionRows,
-    Shower,
     TopLocks,
     WaitChain,
 )
@@ -39,132 +45,146 @@ if TYPE_CHECKING:
     from holdfast.table.records import Session
     from holdfast_coordinator.access import Identity
 
-REFS_KEPT: Final = 2_048
+SESSION_REF_CACHE_SIZE: Final = 2_048
 """Number of recently listed sessions that can be found by public reference without a full scan."""
 
-REFS_PER_STEP: Final = 2_000
+SESSION_REFS_PER_STEP: Final = 2_000
 """Session references hashed per scan step, which takes 2 to 3 ms."""
 
 
-class OverviewCalls:
+class OverviewHandlers:
     """HTTP handlers for diagnosing contended locks, sessions and node health."""
 
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
+    def __init__(self, context: Calls) -> None:
+        self._context = context
         self._refs: OrderedDict[str, str] = OrderedDict()
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes of the diagnostic endpoints."""
         return [
-            post("/v1/locks/top", self.top),
-            post("/v1/locks/wait-chain", self.chain_of),
-            post("/v1/sessions/read", self.list_sessions),
-            web.get("/v1/cluster/findings", self.findings),
+            define_post_route("/v1/locks/top", self.list_top_locks),
+            define_post_route("/v1/locks/wait-chain", self.get_wait_chain),
+            define_post_route("/v1/sessions/read", self.list_sessions),
+            web.get("/v1/cluster/findings", self.get_health_findings),
         ]
 
-    async def top(self, request: web.Request) -> web.Response:
+    async def list_top_locks(self, request: web.Request) -> web.Response:
         """Respond with the locks that have the most waiters or have been held longest."""
-        consistency = queries.consistency(query(request, queries.CONSISTENCY))
-        calls, identity = self._calls, identity_of(request)
-        body = await decoded(request, bodies.decode_top)
-        read = operations.read_top(body, calls.limits.list_limit_max)
-        prefixes = readable(identity, read.prefix)
+        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        context, identity = self._context, get_identity(request)
+        body = await read_body(request, bodies.decode_top)
+        read = operations.read_top(body, context.limits.list_limit_max)
+        prefixes = get_readable_prefixes(identity, read.prefix)
         scan = TopKeys(read.by, prefixes, read.limit)
 
         def page(machine: Machine, scan: TopKeys) -> TopLocks:
-            shower = Shower(machine.state, identity, calls.node.session_ref)
-            late = calls.late_writes.latest(lambda each: each.key.startswith(prefixes))
-            return TopLocks([shower.lock(key) for key in scan.keys], late)
+            builder = OverviewBuilder(machine.state, identity, context.node.session_ref)
+            late = context.late_writes.find_recent(lambda each: each.key.startswith(prefixes))
+            return TopLocks([builder.describe_lock(key) for key in scan.keys], late)
 
-        return answer(request, await calls.scan(scan, consistency, page))
+        return build_response(request, await context.scan(scan, consistency, page))
 
-    async def chain_of(self, request: web.Request) -> web.Response:
+    async def get_wait_chain(self, request: web.Request) -> web.Response:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
-        consistency = queries.consistency(query(request, queries.CONSISTENCY))
-        identity = identity_of(request)
-        key = operations.explain(await decoded(request, bodies.decode_explain))
+        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        identity = get_identity(request)
+        key = operations.explain(await read_body(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
 
-        def look(machine: Machine) -> WaitChain:
+        def read_table(machine: Machine) -> WaitChain:
             links, is_cycle = wait_chain(machine.state, key)
-            shower = Shower(machine.state, identity, self._calls.node.session_ref)
-            seen = [shower.link(link) for link in links if identity.may(Right.READ, link.key)]
+            builder = OverviewBuilder(machine.state, identity, self._context.node.session_ref)
+            seen = [
+                builder.describe_chain_link(link)
+                for link in links
+                if identity.may(Right.READ, link.key)
+            ]
             return WaitChain(key, seen, is_cycle)
 
-        return await self._calls.read(request, consistency, look)
+        return await self._context.read(request, consistency, read_table)
 
     async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""
-        consistency = queries.consistency(query(request, queries.CONSISTENCY))
-        calls, identity = self._calls, identity_of(request)
-        body = await decoded(request, bodies.decode_sessions)
-        read = operations.read_sessions(body, calls.limits.list_limit_max)
-        readable(identity, "")
+        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        context, identity = self._context, get_identity(request)
+        body = await read_body(request, bodies.decode_sessions)
+        read = operations.read_sessions(body, context.limits.list_limit_max)
+        get_readable_prefixes(identity, "")
         if read.token is None and read.session_ref is None:
-            scan = TopSessions(_begins_with(read.owner, identity), read.limit)
-            return answer(request, await calls.scan(scan, consistency, self._page(identity)))
-        shown_max = calls.limits.waiters_shown_max
+            scan = TopSessions(_create_owner_prefix_filter(read.owner, identity), read.limit)
+            return build_response(
+                request, await context.scan(scan, consistency, self._create_page_builder(identity))
+            )
+        shown_max = context.limits.waiters_shown_max
         if read.session_ref is not None and read.session_ref not in self._refs:
-            scan = TopSessions(self._has_ref(read.session_ref), 1, REFS_PER_STEP)
-            page = await calls.scan(scan, consistency, self._page(identity, shown_max))
-            return answer(request, page)
+            scan = TopSessions(
+                self._create_session_ref_filter(read.session_ref), 1, SESSION_REFS_PER_STEP
+            )
+            page = await context.scan(
+                scan, consistency, self._create_page_builder(identity, shown_max)
+            )
+            return build_response(request, page)
 
-        def look(machine: Machine) -> SessionRows:
+        def read_table(machine: Machine) -> SessionRows:
             name = self._refs.get(read.session_ref or "")
             if read.token is not None:
                 hold = machine.state.holds.get(read.token)
                 name = None if hold is None else hold.session
-            return self._rows(machine, identity, () if name is None else (name,), shown_max)
+            return self._build_session_rows(
+                machine, identity, () if name is None else (name,), shown_max
+            )
 
-        return await calls.read(request, consistency, look)
+        return await context.read(request, consistency, read_table)
 
-    def _page(
-        self, identity: Identity, shown_max: int = SHOWN_IN_LIST
+    def _create_page_builder(
+        self, identity: Identity, shown_max: int = ITEMS_PER_SESSION_MAX
     ) -> Callable[[Machine, TopSessions], SessionRows]:
-        return lambda machine, scan: self._rows(machine, identity, scan.found, shown_max)
+        return lambda machine, scan: self._build_session_rows(
+            machine, identity, scan.found, shown_max
+        )
 
-    def _rows(
+    def _build_session_rows(
         self, machine: Machine, identity: Identity, names: Iterable[str], shown_max: int
     ) -> SessionRows:
         state = machine.state
-        shower = Shower(state, identity, self._calls.node.session_ref)
+        builder = OverviewBuilder(state, identity, self._context.node.session_ref)
         rows = []
         for name in names:
             session = state.sessions.get(name)
-            if session is not None and _may_see(identity, session):
-                rows.append(shower.describe_session(session, shown_max))
+            if session is not None and _can_see_session(identity, session):
+                rows.append(builder.describe_session(session, shown_max))
                 self._refs[rows[-1].session_ref] = name
-        while len(self._refs) > REFS_KEPT:
+        while len(self._refs) > SESSION_REF_CACHE_SIZE:
             self._refs.popitem(last=False)
         return SessionRows(rows)
 
-    def _has_ref(self, wanted: str) -> Callable[[Session], bool]:
-        session_ref = self._calls.node.session_ref
+    def _create_session_ref_filter(self, wanted: str) -> Callable[[Session], bool]:
+        session_ref = self._context.node.session_ref
         return lambda session: session_ref(session.id) == wanted
 
-    async def findings(self, request: web.Request) -> web.Response:
+    async def get_health_findings(self, request: web.Request) -> web.Response:
         """Respond with the health problems that this node can detect by itself."""
-        query(request, queries.NONE)
-        report = await read_node_report(self._calls)
+        parse_query(request, queries.NONE)
+        report = await read_node_report(self._context)
         now = datetime.now(UTC)  # certificate expiry uses wall-clock time
-        found = findings(msgspec.to_builtins(report), int(now.timestamp() * 1000))
+        found = diagnose_node(msgspec.to_builtins(report), int(now.timestamp() * 1000))
         views = [
             FindingView(each.check, each.severity, list(each.nodes), each.seen, each.advice)
             for each in found
         ]
-        return answer(request, Findings(report.node, views))
+        return build_response(request, HealthFindings(report.node, views))
 
 
-def _begins_with(owner: str, identity: Identity) -> Callable[[Session], bool]:
+def _create_owner_prefix_filter(owner: str, identity: Identity) -> Callable[[Session], bool]:
     return lambda session: (
-        (owner_of(session) or "").startswith(owner) and _may_see(identity, session)
+        (owner_of(session) or "").startswith(owner) and _can_see_session(identity, session)
     )
 
 
-def _may_see(identity: Identity, session: Session) -> bool:
+def _can_see_session(identity: Identity, session: Session) -> bool:
     """Return whether `identity` may read all keys, or at least one that the session holds or waits for."""
     if identity.may_all(Right.READ):
         return True
     wanted = [hold.keys for hold in session.holds.values()]
     wanted += [waiter.keys for waiter in (session.waiters or {}).values()]
-    return any(keys_shown(identity, keys) for keys in wanted)
+    return any(filter_readable_keys(identity, keys) for keys in wanted)

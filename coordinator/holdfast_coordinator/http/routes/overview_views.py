@@ -13,7 +13,7 @@ import msgspec
 from holdfast.protocol.history_views import LateWriteView
 from holdfast.table.table import holds_on, remaining_of
 from holdfast.table.top import owner_of, wait_of
-from holdfast_coordinator.http.auth.visibility import keys_shown
+from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast.table.top import Link
     from holdfast_coordinator.access import Identity
 
-SHOWN_IN_LIST: Final = 5
+ITEMS_PER_SESSION_MAX: Final = 5
 """Maximum holds, and maximum waits, shown for each session in a listing."""
 
 
@@ -67,7 +67,7 @@ class TopLocks(msgspec.Struct, frozen=True):
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class ChainLink(msgspec.Struct, frozen=True):
+class WaitChainLink(msgspec.Struct, frozen=True):
     """One step of a wait chain: a lock, its holder, and the keys for which that holder is waiting."""
 
     key: str
@@ -79,7 +79,7 @@ class WaitChain(msgspec.Struct, frozen=True):
     """A chain of lock holders, each waiting for the next; `cycle` marks a probable deadlock."""
 
     key: str
-    links: list[ChainLink]
+    links: list[WaitChainLink]
     cycle: bool
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
@@ -136,14 +136,14 @@ class FindingView(msgspec.Struct, frozen=True):
     advice: str
 
 
-class Findings(msgspec.Struct, frozen=True):
+class HealthFindings(msgspec.Struct, frozen=True):
     """The response with the health problems that one node has detected."""
 
     node: str
     findings: list[FindingView]
 
 
-class Shower:
+class OverviewBuilder:
     """A builder of lock and session summaries that omits the keys an identity may not read."""
 
     def __init__(self, state: State, identity: Identity, session_ref: Callable[[str], str]) -> None:
@@ -151,7 +151,7 @@ class Shower:
         self._identity = identity
         self._session_ref = session_ref
 
-    def lock(self, key: str) -> TopLock:
+    def describe_lock(self, key: str) -> TopLock:
         """Summarize the oldest holder and the wait queue of a lock."""
         state = self._state
         holds, queue = holds_on(state, key), state.queues.get(key)
@@ -160,37 +160,41 @@ class Shower:
         first = None if queue is None else next(iter(queue.values()))
         return TopLock(
             key,
-            None if hold is None else self._lease(hold),
-            [] if wait is None else keys_shown(self._identity, wait.keys),
+            None if hold is None else self._describe_lease(hold),
+            [] if wait is None else filter_readable_keys(self._identity, wait.keys),
             len(holds),
             0 if queue is None else len(queue),
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
 
-    def link(self, link: Link) -> ChainLink:
+    def describe_chain_link(self, link: Link) -> WaitChainLink:
         """Build the response form of one step in a wait chain."""
         waits_for = () if link.waiter is None else link.waiter.keys
-        return ChainLink(link.key, self._lease(link.hold), keys_shown(self._identity, waits_for))
+        return WaitChainLink(
+            link.key,
+            self._describe_lease(link.hold),
+            filter_readable_keys(self._identity, waits_for),
+        )
 
     def describe_session(self, session: Session, shown_max: int) -> SessionRow:
         """Summarize a session, listing at most `shown_max` of its holds and of its waits."""
-        holds = list(filter(self._may_see, session.holds.values()))
-        waits = list(filter(self._may_see, (session.waiters or {}).values()))
+        holds = list(filter(self._has_readable_key, session.holds.values()))
+        waits = list(filter(self._has_readable_key, (session.waiters or {}).values()))
         return SessionRow(
             self._session_ref(session.id),
             owner_of(session),
             session.ttl_ms,
             remaining_of(self._state, session),
-            [self._hold(each) for each in islice(holds, shown_max)],
+            [self._describe_hold(each) for each in islice(holds, shown_max)],
             len(holds),
-            [self._wait(each) for each in islice(waits, shown_max)],
+            [self._describe_waiter(each) for each in islice(waits, shown_max)],
             len(waits),
         )
 
-    def _may_see(self, record: Hold | Waiter) -> bool:
-        return bool(keys_shown(self._identity, record.keys))
+    def _has_readable_key(self, record: Hold | Waiter) -> bool:
+        return bool(filter_readable_keys(self._identity, record.keys))
 
-    def _lease(self, hold: Hold) -> HolderLease:
+    def _describe_lease(self, hold: Hold) -> HolderLease:
         state = self._state
         session = state.sessions[hold.session]
         return HolderLease(
@@ -204,15 +208,15 @@ class Shower:
             remaining_of(state, session),
         )
 
-    def _hold(self, hold: Hold) -> SessionHold:
+    def _describe_hold(self, hold: Hold) -> SessionHold:
         held_ms = self._state.cluster_time_ms - hold.granted_ms
-        keys = keys_shown(self._identity, hold.keys)
+        keys = filter_readable_keys(self._identity, hold.keys)
         return SessionHold(hold.token, keys, hold.terms.mode, hold.context, held_ms)
 
-    def _wait(self, waiter: Waiter) -> SessionWait:
+    def _describe_waiter(self, waiter: Waiter) -> SessionWait:
         now_ms = self._state.cluster_time_ms
         return SessionWait(
-            keys_shown(self._identity, waiter.keys),
+            filter_readable_keys(self._identity, waiter.keys),
             waiter.terms.mode,
             waiter.context,
             now_ms - waiter.since_ms,

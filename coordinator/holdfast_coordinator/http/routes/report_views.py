@@ -32,7 +32,7 @@ class PeerView(msgspec.Struct, frozen=True):
     format_level_max: int | None
 
 
-class SyncsView(msgspec.Struct, frozen=True):
+class FsyncStatsView(msgspec.Struct, frozen=True):
     """The count and latency of a node's disk syncs, in microseconds."""
 
     count: int
@@ -59,7 +59,7 @@ class StorageView(msgspec.Struct, frozen=True):
     free_bytes: int | None
 
 
-class LocksView(msgspec.Struct, frozen=True):
+class LockCountsView(msgspec.Struct, frozen=True):
     """Counts of the lock table's contents; the `*_total` fields accumulate over the cluster's lifetime."""
 
     sessions: int
@@ -102,15 +102,15 @@ class NodeReportView(msgspec.Struct, frozen=True):
     boot: int
     stalls: int
     peers: list[PeerView]
-    syncs: SyncsView
+    syncs: FsyncStatsView
     storage: StorageView
     certificates: list[CertificateView]
     settings: dict[str, str]
-    locks: LocksView
+    locks: LockCountsView
     limits: LimitsView
 
 
-def node_report_view(
+def build_node_report_view(
     status: ClusterStatus, report: NodeReport, machine: Machine, *, ready: bool, lag_ms: int | None
 ) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
@@ -132,25 +132,25 @@ def node_report_view(
         boot=report.boot,
         stalls=vitals.stalls,
         peers=[PeerView(**asdict(peer)) for peer in report.peers],
-        syncs=SyncsView(**asdict(vitals.syncs)),
-        storage=_storage(status, vitals),
+        syncs=FsyncStatsView(**asdict(vitals.syncs)),
+        storage=_build_storage_view(status, vitals),
         certificates=[CertificateView(**asdict(each)) for each in vitals.certificates],
         settings=dict(vitals.settings),
-        locks=LocksView(
-            *(getattr(counts, name) for name in LocksView.__struct_fields__),
+        locks=LockCountsView(
+            *(getattr(counts, name) for name in LockCountsView.__struct_fields__),
         ),
         limits=LimitsView(limits.done_max, limits.done_bytes_max),
     )
 
 
-def _storage(status: ClusterStatus, vitals: Vitals) -> StorageView:
+def _build_storage_view(status: ClusterStatus, vitals: Vitals) -> StorageView:
     storage = status.storage
     return StorageView(
         storage.journal_bytes, storage.log_entries, storage.snapshot_index, vitals.disk_free_bytes
     )
 
 
-def cluster_view(status: ClusterStatus, state_hash: bytes | None = None) -> ClusterView:
+def build_cluster_view(status: ClusterStatus, state_hash: bytes | None = None) -> ClusterView:
     """Build the response of `GET /v1/cluster` from the node's view of the cluster."""
     members = [
         MemberView(n.name, n.http, n.raft, n.state, n.match_index, n.votes) for n in status.nodes

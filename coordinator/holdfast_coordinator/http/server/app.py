@@ -19,26 +19,30 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.wire import Code
 from holdfast_coordinator.config import HttpLimits, Rate
-from holdfast_coordinator.console import ConsoleFiles
-from holdfast_coordinator.http.auth.authentication import guard
-from holdfast_coordinator.http.auth.rights import CALLS
-from holdfast_coordinator.http.routes.backups import BackupCalls
+from holdfast_coordinator.console import ConsoleHandlers
+from holdfast_coordinator.http.auth.authentication import create_auth_middleware
+from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
+from holdfast_coordinator.http.routes.backups import BackupHandlers
 from holdfast_coordinator.http.routes.calls import Calls
-from holdfast_coordinator.http.routes.cluster import ClusterCalls
-from holdfast_coordinator.http.routes.events import EventCalls
-from holdfast_coordinator.http.routes.history import HistoryCalls
-from holdfast_coordinator.http.routes.holds import ChangeCalls
-from holdfast_coordinator.http.routes.locks import LockCalls
-from holdfast_coordinator.http.routes.members import MemberCalls
-from holdfast_coordinator.http.routes.overview import OverviewCalls
+from holdfast_coordinator.http.routes.cluster import ClusterHandlers
+from holdfast_coordinator.http.routes.events import EventHandlers
+from holdfast_coordinator.http.routes.history import HistoryHandlers
+from holdfast_coordinator.http.routes.holds import SessionAndHoldHandlers
+from holdfast_coordinator.http.routes.locks import LockHandlers
+from holdfast_coordinator.http.routes.members import MembershipHandlers
+from holdfast_coordinator.http.routes.overview import OverviewHandlers
 from holdfast_coordinator.http.server import connections, problem_responses
-from holdfast_coordinator.http.server.chunked_response import Patience
-from holdfast_coordinator.http.server.connections import Connection, Doors, Listener
-from holdfast_coordinator.http.server.direct import CLIENT_CLOSED_STATUS, Direct, InProgress
+from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
+from holdfast_coordinator.http.server.connections import ConnectionLimiter, HttpConnection, Listener
+from holdfast_coordinator.http.server.fast_path import (
+    CLIENT_CLOSED_STATUS,
+    HttpFastPath,
+    InFlightCounter,
+)
 from holdfast_coordinator.http.server.metrics import Metrics
-from holdfast_coordinator.http.server.rate_limits import Rates, numbered
-from holdfast_coordinator.http.stream.endpoint import StreamCalls
-from holdfast_coordinator.http.stream.watchers import Watchers
+from holdfast_coordinator.http.server.rate_limits import Rates, assign_tenant_labels
+from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
+from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -52,7 +56,7 @@ if TYPE_CHECKING:
 SESSION_ID_BYTES: Final = 16
 """Random bytes in a session id: 128 bits rule out guessing and collisions."""
 
-BACKLOG: Final = 1024
+LISTEN_BACKLOG: Final = 1024
 """Size of the kernel's accept queue, large enough for the burst of connections after a failover."""
 
 KEEPALIVE_SECONDS: Final = 75.0
@@ -61,11 +65,11 @@ KEEPALIVE_SECONDS: Final = 75.0
 SHUTDOWN_GRACE_SECONDS: Final = 1.0
 """Time that in-flight requests get to finish at shutdown; lock waiters retry on another node."""
 
-_UNMATCHED: Final = "(none)"
+_UNMATCHED_ROUTE_LABEL: Final = "(none)"
 
-METRICS: Final = web.AppKey("metrics", Metrics)
-RATES: Final = web.AppKey("rates", Rates)
-DIRECT: Final = web.AppKey("direct", Direct)
+METRICS_APP_KEY: Final = web.AppKey("metrics", Metrics)
+RATE_LIMITER_APP_KEY: Final = web.AppKey("rates", Rates)
+FAST_PATH_APP_KEY: Final = web.AppKey("direct", HttpFastPath)
 
 
 class HttpFailure(Exception):
@@ -77,7 +81,7 @@ def new_session_id() -> str:
     return os.urandom(SESSION_ID_BYTES).hex()
 
 
-def openapi_document() -> bytes:
+def read_openapi_document() -> bytes:
     """Read the packaged OpenAPI specification of the HTTP API."""
     return (
         importlib.resources.files("holdfast_coordinator.http").joinpath("openapi.yaml").read_bytes()
@@ -93,7 +97,7 @@ def create_app(
     access: Access | None = None,
     metrics: Metrics | None = None,
     new_session: Callable[[], str] = new_session_id,
-    patience: Patience = Patience(),  # noqa: B008 - frozen
+    timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     console: bool = True,
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
@@ -106,38 +110,43 @@ def create_app(
     metrics = metrics or Metrics()
     metrics.watch(node)
     machine_limits = machine_limits or Limits()
-    metrics.quota_labels = metrics.quota_labels or numbered(machine_limits.quotas, rates)
-    calls = Calls(node, metrics, machine_limits, limits, new_session)
-    watchers = Watchers(node)
-    metrics.watch_watchers(lambda: watchers.count)
-    in_progress = InProgress(limits.requests_in_flight_max)
+    metrics.quota_labels = metrics.quota_labels or assign_tenant_labels(
+        machine_limits.quotas, rates
+    )
+    context = Calls(node, metrics, machine_limits, limits, new_session)
+    watchers = WatcherRegistry(node)
+    metrics.track_watcher_count(lambda: watchers.count)
+    in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
-        middlewares=[_outermost(metrics, in_progress), guard(access)],
+        middlewares=[
+            _create_request_middleware(metrics, in_flight),
+            create_auth_middleware(access),
+        ],
         client_max_size=limits.body_bytes_max,
     )
-    app[METRICS] = metrics
-    app[RATES] = limited = Rates(rates, metrics.now)
-    app[DIRECT] = Direct(calls, access, limited, in_progress)
-    streams = StreamCalls(calls, limited, watchers, patience)
-    metrics.watch_streams(lambda: len(streams))
+    app[METRICS_APP_KEY] = metrics
+    app[RATE_LIMITER_APP_KEY] = rate_limiter = Rates(rates, metrics.now)
+    app[FAST_PATH_APP_KEY] = HttpFastPath(context, access, rate_limiter, in_flight)
+    streams = StreamEndpoint(context, rate_limiter, watchers, timeouts)
+    metrics.track_stream_count(lambda: len(streams))
     for each in (
-        ChangeCalls(calls),
-        LockCalls(calls, limited),
+        SessionAndHoldHandlers(context),
+        LockHandlers(context, rate_limiter),
         streams,
-        HistoryCalls(calls, patience.slow_reader_seconds),
-        EventCalls(calls, watchers, patience),
-        ClusterCalls(calls, openapi_document()),
-        MemberCalls(calls),
-        BackupCalls(calls, patience.slow_reader_seconds),
-        OverviewCalls(calls),
+        HistoryHandlers(context, timeouts.slow_reader_seconds),
+        EventHandlers(context, watchers, timeouts),
+        ClusterHandlers(context, read_openapi_document()),
+        MembershipHandlers(context),
+        BackupHandlers(context, timeouts.slow_reader_seconds),
+        OverviewHandlers(context),
         *(
-            (ConsoleFiles(lambda: [member.http for member in node.status().nodes]),)
+            (ConsoleHandlers(lambda: [member.http for member in node.status().nodes]),)
             if console
             else ()
         ),
     ):
         app.add_routes(each.routes())
-    _require_rights(app)
+    _check_routes_have_access_rules(app)
 
     async def stop_watching(app: web.Application) -> None:
         watchers.stop()
@@ -147,86 +156,93 @@ def create_app(
     return app
 
 
-def _require_rights(app: web.Application) -> None:
+def _check_routes_have_access_rules(app: web.Application) -> None:
     """Raise `RuntimeError` if a registered route has no access rule."""
     for route in app.router.routes():
         method = "GET" if route.method == "HEAD" else route.method
-        if route.resource is None or f"{method} {route.resource.canonical}" not in CALLS:
+        if (
+            route.resource is None
+            or f"{method} {route.resource.canonical}" not in ROUTE_ACCESS_RULES
+        ):
             raise RuntimeError(
                 f"{route!r} has no access rule; add one to rights.ROUTE_ACCESS_RULES"
             )
 
 
-def _outermost(metrics: Metrics, in_progress: InProgress) -> Middleware:
+def _create_request_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middleware:
     """Create the middleware that records metrics, limits concurrency and converts exceptions to error responses."""
 
     @web.middleware
-    async def outermost(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def handle_request(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = metrics.now()
         status = CLIENT_CLOSED_STATUS
-        in_progress.count += 1
+        in_flight.count += 1
         connection = request.protocol
-        if isinstance(connection, Connection):
-            connection.request_began()
+        if isinstance(connection, HttpConnection):
+            connection.on_request_started()
         try:
-            if in_progress.count > in_progress.count_max:
+            if in_flight.count > in_flight.count_max:
                 raise Problem(
                     Code.OVERLOADED,
-                    f"this node has too many requests in progress (limit {in_progress.count_max}); retry later or on another node",
+                    f"this node has too many requests in progress (limit {in_flight.count_max}); retry later or on another node",
                 )
             response = await handler(request)
             status = response.status
         except Exception as error:
-            if isinstance(error, ConnectionError) and _has_gone(request):
+            if isinstance(error, ConnectionError) and _is_client_disconnected(request):
                 raise
             if request.writer.output_size > 0:
                 # The response has started, so an error body would corrupt it. Drop the connection instead.
-                problem_responses.log_fault(error, route=_route(request), method=request.method)
+                problem_responses.log_internal_error(
+                    error, route=_get_route_label(request), method=request.method
+                )
                 raise ConnectionError(
                     "cannot send an error: the response has already started"
                 ) from error
-            problem = _problem_of(error, request)
+            problem = _convert_error_to_problem(error, request)
             metrics.count_rejected(problem.code.value, problem.limit)
             status = problem.status
-            return problem_responses.response(problem)
+            return problem_responses.build_error_response(problem)
         else:
             return response
         finally:
-            in_progress.count -= 1
-            if isinstance(connection, Connection):
-                connection.request_ended(request.content)
+            in_flight.count -= 1
+            if isinstance(connection, HttpConnection):
+                connection.on_request_finished(request.content)
             metrics.observe_request(
-                _route(request), request.method, status, metrics.now() - started
+                _get_route_label(request), request.method, status, metrics.now() - started
             )
 
-    return outermost
+    return handle_request
 
 
-def _has_gone(request: web.Request) -> bool:
+def _is_client_disconnected(request: web.Request) -> bool:
     return request.transport is None or request.transport.is_closing()
 
 
-def _route(request: web.Request) -> str:
+def _get_route_label(request: web.Request) -> str:
     resource = request.match_info.route.resource
-    return _UNMATCHED if resource is None else resource.canonical
+    return _UNMATCHED_ROUTE_LABEL if resource is None else resource.canonical
 
 
-def _problem_of(error: Exception, request: web.Request) -> Problem:
+def _convert_error_to_problem(error: Exception, request: web.Request) -> Problem:
     if isinstance(error, Problem):
         return error
     if isinstance(error, web.HTTPException):
-        return problem_responses.of_http_exception(error)
+        return problem_responses.convert_http_exception(error)
     if isinstance(error, web.RequestPayloadError):
         return Problem(
             Code.BAD_REQUEST,
             "body: the transfer is malformed; check Content-Length and Transfer-Encoding",
             field="body",
         )
-    problem_responses.log_fault(error, route=_route(request), method=request.method)
-    return problem_responses.internal()
+    problem_responses.log_internal_error(
+        error, route=_get_route_label(request), method=request.method
+    )
+    return problem_responses.build_internal_error()
 
 
-class _ProblemConnection(Connection):
+class _ErrorReportingConnection(HttpConnection):
     """An HTTP connection that sends a JSON error response even when the request cannot be parsed."""
 
     limits: HttpLimits
@@ -242,12 +258,12 @@ class _ProblemConnection(Connection):
         if request.writer.output_size > 0:
             raise ConnectionError("cannot send an error: the response has already started") from exc
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            problem_responses.log_fault(exc, route=_UNMATCHED, method="other")
-            problem = problem_responses.internal()
+            problem_responses.log_internal_error(exc, route=_UNMATCHED_ROUTE_LABEL, method="other")
+            problem = problem_responses.build_internal_error()
         else:
-            problem = problem_responses.of_unreadable_head(exc, self.limits)
+            problem = problem_responses.convert_parse_error(exc, self.limits)
         self.metrics.count_rejected(problem.code.value, problem.limit)
-        response = problem_responses.response(problem)
+        response = problem_responses.build_error_response(problem)
         response.force_close()
         return response
 
@@ -263,7 +279,7 @@ class HttpServer:
         self,
         runner: web.AppRunner,
         listener: Listener,
-        doors: Doors,
+        doors: ConnectionLimiter,
         metrics: Metrics,
         rates: Rates,
         host: str,
@@ -294,7 +310,7 @@ async def start_http(
     access: Access | None = None,
     metrics: Metrics | None = None,
     new_session: Callable[[], str] = new_session_id,
-    patience: Patience = Patience(),  # noqa: B008 - frozen
+    timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     certificate: ServerCertificate | None = None,
     console: bool = True,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
@@ -314,7 +330,7 @@ async def start_http(
         access=access,
         metrics=metrics,
         new_session=new_session,
-        patience=patience,
+        timeouts=timeouts,
         console=console,
     )
     runner = web.AppRunner(
@@ -328,15 +344,15 @@ async def start_http(
     if server is None:
         raise RuntimeError("internal error: aiohttp's runner has no server after setup")
     loop = asyncio.get_running_loop()
-    limits, counts = http_limits or HttpLimits(), app[METRICS]
-    doors = Doors(
+    limits, counts = http_limits or HttpLimits(), app[METRICS_APP_KEY]
+    doors = ConnectionLimiter(
         limits.connections_max, limits.connections_per_peer_max, counts.count_connection_ended
     )
-    counts.watch_connections(lambda: doors.count)
-    direct = app[DIRECT] if connections.can_answer_directly() else None
+    counts.track_connection_count(lambda: doors.count)
+    fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
 
-    def connection() -> Connection:
-        made = _ProblemConnection(
+    def connection() -> HttpConnection:
+        protocol = _ErrorReportingConnection(
             server,
             loop=loop,
             access_log=None,  # type: ignore[arg-type]  # documented: None turns it off
@@ -346,15 +362,17 @@ async def start_http(
             max_headers=limits.headers_max,
             auto_decompress=False,
         )
-        made.head_seconds_max = limits.head_read_ms_max / wire.MS_PER_SECOND
-        made.limits, made.metrics, made.direct = limits, counts, direct
-        return made
+        protocol.header_timeout_seconds = limits.head_read_ms_max / wire.MS_PER_SECOND
+        protocol.limits, protocol.metrics, protocol.fast_path = limits, counts, fast_path
+        return protocol
 
     listener = Listener(doors, connection, certificate)
     try:
-        await listener.open(host, port, BACKLOG)
+        await listener.open(host, port, LISTEN_BACKLOG)
     except OSError as error:
         await runner.cleanup()
         reason = error.strerror or str(error)
         raise HttpFailure(f"cannot listen for HTTP on {host}:{port}: {reason}") from error
-    return HttpServer(runner, listener, doors, counts, app[RATES], host, listener.port)
+    return HttpServer(
+        runner, listener, doors, counts, app[RATE_LIMITER_APP_KEY], host, listener.port
+    )

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
 TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 """Linux socket option that drops a connection after so many milliseconds without a TCP acknowledgement."""
 
-ACKNOWLEDGED_WITHIN_PATIENCES: Final = 3
+TCP_ACK_TIMEOUT_FACTOR: Final = 3
 """The TCP acknowledgement timeout as a multiple of the slow-reader timeout.
 
 Without this timeout, a client whose machine lost power would stay connected for about 15 minutes.
 """
 
-PIECE_BYTES: Final = 32 * 1024
+WRITE_CHUNK_BYTES: Final = 32 * 1024
 """Bytes per socket write, below the 64 KiB at which aiohttp waits for the reader without a timeout."""
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class StreamTimeouts:
     """Heartbeat interval and slow-reader timeout of streaming responses; only tests override them."""
 
     heartbeat_seconds: float = 10.0
@@ -40,75 +40,79 @@ class Patience:
     """Time allowed for a client to read pending data, and again to read the final error message."""
 
 
-class SlowReader(Exception):
+class SlowReaderError(Exception):
     """A timeout while waiting for the client to read a streamed response.
 
     The handler must then call `ChunkedResponse.finish` or `ChunkedResponse.abort`.
     """
 
 
-class Stream:
+class ChunkedResponse:
     """A streamed HTTP response whose writes time out if the client stops reading."""
 
     def __init__(
-        self, request: web.Request, headers: Mapping[str, str], patience_seconds: float
+        self, request: web.Request, headers: Mapping[str, str], timeout_seconds: float
     ) -> None:
         self._request = request
-        self._patience_seconds = patience_seconds
-        self._stuck: asyncio.Future[None] | None = None
+        self._timeout_seconds = timeout_seconds
+        self._stalled_write: asyncio.Future[None] | None = None
         self.response = web.StreamResponse(headers=headers)
 
-    async def begin(self) -> None:
+    async def send_headers(self) -> None:
         """Set the TCP acknowledgement timeout and send the response headers."""
         transport = self._request.transport
         connection = None if transport is None else transport.get_extra_info("socket")
         if connection is not None and TCP_USER_TIMEOUT is not None:
-            timeout_ms = int(ACKNOWLEDGED_WITHIN_PATIENCES * self._patience_seconds * 1000)
+            timeout_ms = int(TCP_ACK_TIMEOUT_FACTOR * self._timeout_seconds * 1000)
             connection.setsockopt(IPPROTO_TCP, TCP_USER_TIMEOUT, timeout_ms)
         await self.response.prepare(self._request)
 
     async def send(self, data: bytes) -> None:
         """Send `data` in chunks, raising `SlowReaderError` if the client does not keep up."""
         request = self._request
-        for start in range(0, len(data), PIECE_BYTES):
-            await self._write(data[start : start + PIECE_BYTES])
-            if request.protocol.writing_paused and not await self._in_time(request.writer.drain()):
-                raise SlowReader
+        for start in range(0, len(data), WRITE_CHUNK_BYTES):
+            await self._write_chunk(data[start : start + WRITE_CHUNK_BYTES])
+            if request.protocol.writing_paused and not await self._wait_with_timeout(
+                request.writer.drain()
+            ):
+                raise SlowReaderError
 
-    async def end(self, last: bytes) -> None:
+    async def finish(self, last: bytes) -> None:
         """Send a short final chunk and end the response, aborting the connection if the client does not read in time."""
-        if not await self._in_time(self._finish(last, self._stuck)):
-            self.cut_off()
+        if not await self._wait_with_timeout(self._write_last_chunk(last, self._stalled_write)):
+            self.abort()
 
-    def cut_off(self) -> None:
+    def abort(self) -> None:
         """Abort the connection and discard buffered data, so that the client sees a truncated response."""
-        if self._stuck is not None:
-            self._stuck.cancel()
+        if self._stalled_write is not None:
+            self._stalled_write.cancel()
         if self._request.transport is not None:
             self._request.transport.abort()
 
-    async def _write(self, piece: bytes) -> None:
+    async def _write_chunk(self, chunk: bytes) -> None:
         # Reset aiohttp's byte count: above 64 KiB, `write` would wait for the reader without a timeout.
         self._request.writer.buffer_size = 0
-        await self.response.write(piece)
+        await self.response.write(chunk)
 
-    async def _finish(self, last: bytes, stuck: asyncio.Future[None] | None) -> None:
-        await self._write(last)
-        if stuck is not None:
-            await stuck
+    async def _write_last_chunk(
+        self, last: bytes, stalled_write: asyncio.Future[None] | None
+    ) -> None:
+        await self._write_chunk(last)
+        if stalled_write is not None:
+            await stalled_write
         await self.response.write_eof()
 
-    async def _in_time(self, waiting: Awaitable[None]) -> bool:
+    async def _wait_with_timeout(self, waiting: Awaitable[None]) -> bool:
         # Do not cancel the task on timeout. aiohttp shares one drain future per connection, so cancelling
         # that future would also cancel the next writer.
         task = asyncio.ensure_future(waiting)
         try:
-            done, _ = await asyncio.wait({task}, timeout=self._patience_seconds)
+            done, _ = await asyncio.wait({task}, timeout=self._timeout_seconds)
         except asyncio.CancelledError:
             task.cancel()
             raise
         if not done:
-            self._stuck = task
+            self._stalled_write = task
             return False
         task.result()
         return True

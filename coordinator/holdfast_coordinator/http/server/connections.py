@@ -28,69 +28,74 @@ from aiohttp import StreamReader, web
 from aiohttp.http_parser import HttpRequestParser
 
 from holdfast_coordinator.http.server import plaintext_rejection
-from holdfast_coordinator.http.server.direct import HEADS_BEGIN
+from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.http.server.direct import Direct, DirectCall
+    from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
     from holdfast_coordinator.server_certificates import ServerCertificate
 
 log = structlog.get_logger("holdfast.http")
 
-ACCEPTED_AT_ONCE_MAX: Final = 128
+ACCEPT_BATCH_MAX: Final = 128
 """Maximum connections accepted per event loop iteration, so that a flood cannot starve existing clients."""
 
-ACCEPT_AGAIN_SECONDS: Final = 0.1
+ACCEPT_RETRY_SECONDS: Final = 0.1
 """Delay before accepting connections again after running out of file descriptors or memory."""
 
-TLS_SECONDS_MAX: Final = 10.0
+TLS_HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
 """Timeout of the TLS handshake; five intercontinental round trips with one lost packet take under 3 s."""
 
-ANSWER_SECONDS_MAX: Final = 30.0
+RESPONSE_WRITE_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for a client to read a buffered response: enough for 1,000 locks over a poor mobile link."""
 
-GRACE_TURNS: Final = 16
+HEADER_GRACE_ITERATIONS: Final = 16
 """Extra event loop iterations before a header timeout takes effect; received data reaches its handler within six."""
 
 IPV6_NETWORK_BITS: Final = 64
 """Length of the IPv6 prefix whose addresses count as a single client."""
 
-END_OF_HEAD: Final = b"\r\n\r\n"
+END_OF_HEADERS: Final = b"\r\n\r\n"
 
-CONNECTIONS_MAX: Final = "connections_max"
-PER_PEER_MAX: Final = "connections_per_peer_max"
-TLS_FAILED: Final = "tls_failed"
-HEAD_TOO_SLOW: Final = "head_read_ms_max"
-ANSWER_NOT_TAKEN: Final = "answer_not_taken"
+REASON_CONNECTION_LIMIT: Final = "connections_max"
+REASON_PER_PEER_LIMIT: Final = "connections_per_peer_max"
+REASON_TLS_FAILED: Final = "tls_failed"
+REASON_HEADER_TIMEOUT: Final = "head_read_ms_max"
+REASON_WRITE_TIMEOUT: Final = "answer_not_taken"
 
 
-class Doors:
+class ConnectionLimiter:
     """A limit on open connections, in total and per client address.
 
     `on_dropped` is called with the reason whenever a connection is rejected or aborted.
     """
 
     def __init__(
-        self, total_max: int, per_peer_max: int, ended: Callable[[str], object] = lambda _: None
+        self,
+        total_max: int,
+        per_peer_max: int,
+        on_dropped: Callable[[str], object] = lambda _: None,
     ) -> None:
         self._total_max = total_max
         self._per_peer_max = per_peer_max
         self._by_peer: dict[str, int] = {}
-        self.ended = ended
+        self.on_dropped = on_dropped
         self.count = 0
 
-    def enter(self, peer: str) -> bool:
+    def try_reserve_slot(self, peer: str) -> bool:
         """Reserve a connection slot for `peer`, or report the exceeded limit and return False."""
-        inside = self._by_peer.get(peer, 0)
-        if self.count >= self._total_max or inside >= self._per_peer_max:
-            self.ended(CONNECTIONS_MAX if self.count >= self._total_max else PER_PEER_MAX)
+        peer_count = self._by_peer.get(peer, 0)
+        if self.count >= self._total_max or peer_count >= self._per_peer_max:
+            self.on_dropped(
+                REASON_CONNECTION_LIMIT if self.count >= self._total_max else REASON_PER_PEER_LIMIT
+            )
             return False
-        self._by_peer[peer] = inside + 1
+        self._by_peer[peer] = peer_count + 1
         self.count += 1
         return True
 
-    def leave(self, peer: str) -> None:
+    def release_slot(self, peer: str) -> None:
         """Release a connection slot that was reserved for `peer`."""
         self.count -= 1
         remaining = self._by_peer[peer] - 1
@@ -120,15 +125,15 @@ class Guest(asyncio.BaseProtocol):
     handshake fails, the listener releases the slot instead.
     """
 
-    doors: Doors
+    doors: ConnectionLimiter
     left: Callable[[], object]
     was_made = False
 
 
-AIOHTTP_KNOWN: Final = "3.14."
+FAST_PATH_AIOHTTP_VERSION: Final = "3.14."
 """Version prefix of the aiohttp releases whose private members the fast path was tested against."""
 
-_PRIVATE_PARTS: Final = (
+_AIOHTTP_PRIVATE_MEMBERS: Final = (
     "_close",
     "_force_close",
     "_handler_waiter",
@@ -141,7 +146,7 @@ _PRIVATE_PARTS: Final = (
 )
 
 
-def can_answer_directly(
+def can_use_fast_path(
     handler: type = web.RequestHandler,
     parser: type = HttpRequestParser,
     version: str = aiohttp.__version__,
@@ -151,65 +156,65 @@ def can_answer_directly(
     Otherwise every request takes the general path, which is slower but behaves the same.
     """
     return (
-        version.startswith(AIOHTTP_KNOWN)
-        and all(hasattr(handler, part) for part in _PRIVATE_PARTS)
+        version.startswith(FAST_PATH_AIOHTTP_VERSION)
+        and all(hasattr(handler, part) for part in _AIOHTTP_PRIVATE_MEMBERS)
         and hasattr(parser, "message_consumed")  # not in 3.14.0
         and hasattr(StreamReader, "_buffer")
     )
 
 
-class Connection(web.RequestHandler, Guest):
+class HttpConnection(web.RequestHandler, Guest):
     """An aiohttp server connection extended with read and write timeouts and the fast path."""
 
-    head_seconds_max: float
-    direct: Direct | None = None
+    header_timeout_seconds: float
+    fast_path: HttpFastPath | None = None
     """The HTTP fast path, or None if the installed aiohttp does not support it."""
-    _call: DirectCall | None = None
+    _fast_request: FastPathRequest | None = None
     """The fast-path request in progress, during which aiohttp's connection task stays asleep."""
-    _held = b""
+    _unparsed_data = b""
     """Received bytes that have not been parsed yet."""
-    _timer: asyncio.Handle | None = None
-    _stuck: asyncio.TimerHandle | None = None
+    _header_timer: asyncio.Handle | None = None
+    _write_timer: asyncio.TimerHandle | None = None
     _is_between_requests = True
-    _rest: StreamReader | None = None
+    _unread_body: StreamReader | None = None
     """The body of a request whose response was sent before the body had fully arrived."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the timeout for the first request's headers."""
         self.was_made = True
         super().connection_made(transport)
-        self._expect_head()
+        self._start_header_timer()
 
     def data_received(self, data: bytes) -> None:
         """Dispatch received bytes, or buffer them while a fast-path request is in progress."""
-        if data and (self._held or self._call is not None):
+        if data and (self._unparsed_data or self._fast_request is not None):
             # Pipelined requests are parsed after the current response has been sent.
-            self._held += data
-            if self._call is not None and self.transport is not None:
+            self._unparsed_data += data
+            if self._fast_request is not None and self.transport is not None:
                 self.transport.pause_reading()
         else:
-            self._receive(data)
+            self._dispatch_data(data)
 
-    def _receive(self, data: bytes, *, is_again: bool = False) -> None:
+    def _dispatch_data(self, data: bytes, *, is_retry: bool = False) -> None:
         # Headers usually arrive in one packet and need no timer.
         if (
             data  # aiohttp passes empty data when it resumes reading
             and self._is_between_requests
-            and self._timer is None
-            and END_OF_HEAD not in data
-            and (self._rest is None or self._rest.is_eof())
+            and self._header_timer is None
+            and END_OF_HEADERS not in data
+            and (self._unread_body is None or self._unread_body.is_eof())
         ):
-            self._expect_head()
-        if self.direct is None or not data.startswith(HEADS_BEGIN):
+            self._start_header_timer()
+        if self.fast_path is None or not data.startswith(FAST_PATH_REQUEST_LINES):
             super().data_received(data)
         elif self._is_idle:
-            self._receive_call(data, self.direct)
-        elif is_again:
+            self._try_fast_path(data, self.fast_path)
+        elif is_retry:
             super().data_received(data)
         else:
             # The connection task may still be finishing the previous request; retry in the next iteration.
-            self._held = data
-            self._loop.call_soon(self._receive_again)
+            self._unparsed_data = data
+            self._loop.call_soon(self._dispatch_buffered_data)
 
     @property
     def _is_idle(self) -> bool:
@@ -222,12 +227,12 @@ class Connection(web.RequestHandler, Guest):
             and not self.writing_paused
         )
 
-    def _receive_again(self) -> None:
-        data, self._held = self._held, b""
+    def _dispatch_buffered_data(self) -> None:
+        data, self._unparsed_data = self._unparsed_data, b""
         if self.transport is not None:
-            self._receive(data, is_again=True)
+            self._dispatch_data(data, is_retry=True)
 
-    def _receive_call(self, data: bytes, direct: Direct) -> None:
+    def _try_fast_path(self, data: bytes, fast_path: HttpFastPath) -> None:
         """Parse a request and serve it on the fast path if eligible, or else wake aiohttp's connection task."""
         waiter, self._waiter = self._waiter, None
         try:
@@ -236,27 +241,27 @@ class Connection(web.RequestHandler, Guest):
             self._waiter = waiter
         messages, parser, transport = self._messages, self._parser, self.transport
         if len(messages) == 1 and parser is not None and transport is not None:
-            call = direct.call_of(*messages[0], self)
-            if call is not None:
+            request = fast_path.try_prepare_request(*messages[0], self)
+            if request is not None:
                 messages.clear()
                 parser.message_consumed()
                 # No request outlasts the keep-alive timeout, so the connection is not closed as idle.
                 self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
-                self._head_came()
-                if isinstance(call, bytes):
-                    transport.write(call)
+                self._cancel_header_timer()
+                if isinstance(request, bytes):
+                    transport.write(request)
                 else:
-                    self._call = call
+                    self._fast_request = request
                     self._is_between_requests = False
                     self._request_in_progress = True
-                    call.begin()
+                    request.submit()
                 return
         if messages and waiter is not None:
             waiter.set_result(None)
 
     def send_response(self, response: bytes) -> None:
         """Send the response to the current fast-path request and resume reading."""
-        self._call = None
+        self._fast_request = None
         self._is_between_requests = True
         self._request_in_progress = False
         transport = self.transport
@@ -267,90 +272,95 @@ class Connection(web.RequestHandler, Guest):
             self._handler_waiter.set_result(None)  # shutdown is waiting for this response
         if self._close and not self._force_close:
             transport.close()
-        elif self._held:
+        elif self._unparsed_data:
             transport.resume_reading()
-            self._loop.call_soon(self._receive_again)
+            self._loop.call_soon(self._dispatch_buffered_data)
 
-    def request_began(self) -> None:
+    def on_request_started(self) -> None:
         """Cancel the header timeout when a request reaches its handler."""
         self._is_between_requests = False
-        self._head_came()
+        self._cancel_header_timer()
 
-    def request_ended(self, body: StreamReader) -> None:
+    def on_request_finished(self, body: StreamReader) -> None:
         """Record that the request handler has finished, remembering any body that is still arriving."""
         self._is_between_requests = True
-        self._rest = None if body.is_eof() else body
+        self._unread_body = None if body.is_eof() else body
 
     def pause_writing(self) -> None:
         """Start the write timeout when the send buffer fills up."""
         super().pause_writing()
-        self._await_reader()
+        self._start_write_timer()
 
     def resume_writing(self) -> None:
         """Cancel the write timeout when the send buffer has drained."""
         super().resume_writing()
-        if self._stuck is not None:
-            self._stuck.cancel()
-            self._stuck = None
+        if self._write_timer is not None:
+            self._write_timer.cancel()
+            self._write_timer = None
 
     async def start(self) -> None:
         """Serve requests until the connection closes, then limit the time for flushing unsent data."""
         await super().start()
-        self._await_rest()
+        self._limit_flush_time()
 
     def force_close(self) -> None:
         """Close the connection, limiting the time for flushing unsent data."""
-        self._await_rest()
+        self._limit_flush_time()
         super().force_close()
 
-    def _await_rest(self) -> None:
+    def _limit_flush_time(self) -> None:
         """Start the write timeout if the transport still has unsent data.
 
         A closed transport flushes without a time limit. Call this before closing: a TLS transport that was closed twice
         no longer reports its buffer size.
         """
         if self.transport is not None and self.transport.get_write_buffer_size() > 0:
-            self._await_reader()
+            self._start_write_timer()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Abandon any fast-path request, cancel the timers and release the connection slot."""
-        if self._call is not None:
-            call, self._call = self._call, None
-            call.lost()
+        if self._fast_request is not None:
+            request, self._fast_request = self._fast_request, None
+            request.on_disconnect()
         super().connection_lost(exc)  # may start the write timer, so cancel afterwards
-        for timer in (self._timer, self._stuck):
+        for timer in (self._header_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()
         self.left()
 
-    def _expect_head(self) -> None:
-        self._timer = self._loop.call_later(self.head_seconds_max, self._head_is_late, GRACE_TURNS)
+    def _start_header_timer(self) -> None:
+        self._header_timer = self._loop.call_later(
+            self.header_timeout_seconds, self._on_header_timeout, HEADER_GRACE_ITERATIONS
+        )
 
-    def _head_came(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    def _cancel_header_timer(self) -> None:
+        if self._header_timer is not None:
+            self._header_timer.cancel()
+            self._header_timer = None
 
-    def _head_is_late(self, turns: int) -> None:
+    def _on_header_timeout(self, iterations: int) -> None:
         """Abort the connection unless the request headers are read within a few more event loop iterations.
 
         Time 0: the process stalls for longer than the header timeout, while the headers arrive. Time 1: the timer fires
         before the socket is read. Without the grace period, a prompt client would be disconnected.
         """
-        if turns > 0:
-            self._timer = self._loop.call_soon(self._head_is_late, turns - 1)
+        if iterations > 0:
+            self._header_timer = self._loop.call_soon(self._on_header_timeout, iterations - 1)
         else:
-            self._cut_off(self.transport, HEAD_TOO_SLOW)
+            self._abort_connection(self.transport, REASON_HEADER_TIMEOUT)
 
-    def _await_reader(self) -> None:
-        if self._stuck is None:
-            self._stuck = self._loop.call_later(
-                ANSWER_SECONDS_MAX, self._cut_off, self.transport, ANSWER_NOT_TAKEN
+    def _start_write_timer(self) -> None:
+        if self._write_timer is None:
+            self._write_timer = self._loop.call_later(
+                RESPONSE_WRITE_TIMEOUT_SECONDS,
+                self._abort_connection,
+                self.transport,
+                REASON_WRITE_TIMEOUT,
             )
 
-    def _cut_off(self, transport: asyncio.Transport | None, why: str) -> None:
+    def _abort_connection(self, transport: asyncio.Transport | None, reason: str) -> None:
         if transport is not None:
-            self.doors.ended(why)
+            self.doors.on_dropped(reason)
             transport.abort()
 
 
@@ -358,10 +368,13 @@ class Listener:
     """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
 
     def __init__(
-        self, doors: Doors, make: Callable[[], Guest], certificate: ServerCertificate | None
+        self,
+        doors: ConnectionLimiter,
+        protocol_factory: Callable[[], Guest],
+        certificate: ServerCertificate | None,
     ) -> None:
-        self._doors = doors
-        self._make = make
+        self._limiter = doors
+        self._protocol_factory = protocol_factory
         self._certificate = certificate
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
@@ -385,7 +398,7 @@ class Listener:
         for each in self._sockets:
             each.setblocking(False)
             each.listen(backlog)
-            self._watch(each)
+            self._start_accepting(each)
 
     def close(self) -> None:
         """Stop accepting connections and cancel TLS handshakes, leaving established connections open; safe to call twice."""
@@ -398,13 +411,13 @@ class Listener:
         for task in self._handshakes:
             loop.call_soon(task.cancel)  # the task must start first, to own its socket
 
-    def _watch(self, listening: socket.socket) -> None:
+    def _start_accepting(self, listening: socket.socket) -> None:
         if not self._is_closed:
-            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+            asyncio.get_running_loop().add_reader(listening, self._accept_connections, listening)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept_connections(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        for _ in range(ACCEPTED_AT_ONCE_MAX):
+        for _ in range(ACCEPT_BATCH_MAX):
             try:
                 raw, address = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionError):
@@ -412,40 +425,43 @@ class Listener:
             except OSError as error:
                 log.warning("cannot_accept", reason=error.strerror or str(error))
                 loop.remove_reader(listening)
-                loop.call_later(ACCEPT_AGAIN_SECONDS, self._watch, listening)
+                loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listening)
                 return
             raw.setblocking(False)
             peer = peer_of(address)
-            if not self._doors.enter(peer):
-                loop.call_soon(_reset, raw)
+            if not self._limiter.try_reserve_slot(peer):
+                loop.call_soon(_reset_socket, raw)
                 continue
-            task = loop.create_task(self._let_in(raw, peer))
+            task = loop.create_task(self._establish_connection(raw, peer))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
 
-    async def _let_in(self, raw: socket.socket, peer: str) -> None:
-        connection = self._make()
-        connection.doors = self._doors
-        connection.left = lambda: self._doors.leave(peer)
+    async def _establish_connection(self, raw: socket.socket, peer: str) -> None:
+        connection = self._protocol_factory()
+        connection.doors = self._limiter
+        connection.left = lambda: self._limiter.release_slot(peer)
         loop, certificate = asyncio.get_running_loop(), self._certificate
         try:
             if certificate is None:
                 await loop.connect_accepted_socket(lambda: connection, raw)
-            elif await plaintext_rejection.was_turned_away(raw, TLS_SECONDS_MAX):
-                self._doors.ended(TLS_FAILED)
+            elif await plaintext_rejection.reject_if_plaintext(raw, TLS_HANDSHAKE_TIMEOUT_SECONDS):
+                self._limiter.on_dropped(REASON_TLS_FAILED)
             else:
                 context = certificate.contexts()
                 await loop.connect_accepted_socket(
-                    lambda: connection, raw, ssl=context, ssl_handshake_timeout=TLS_SECONDS_MAX
+                    lambda: connection,
+                    raw,
+                    ssl=context,
+                    ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_SECONDS,
                 )
         except OSError:  # handshake failure, disconnect or timeout
-            self._doors.ended(TLS_FAILED)
+            self._limiter.on_dropped(REASON_TLS_FAILED)
         finally:
             if not connection.was_made:
-                self._doors.leave(peer)
+                self._limiter.release_slot(peer)
 
 
-def _reset(raw: socket.socket) -> None:
+def _reset_socket(raw: socket.socket) -> None:
     """Close a socket with a TCP reset by setting a linger time of zero."""
     with raw:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
 
 
-class Durations(Collector):
+class DurationHistogram(Collector):
     """A labelled Prometheus histogram whose `buckets` are ascending upper bounds in seconds."""
 
     def __init__(
@@ -31,13 +31,13 @@ class Durations(Collector):
         self._text = text
         self._labels = labels
         self._bounds = tuple(buckets)
-        self._series: dict[tuple[str, ...], Series] = {}
+        self._series: dict[tuple[str, ...], HistogramSeries] = {}
 
-    def of(self, *values: str) -> Series:
+    def get_series(self, *values: str) -> HistogramSeries:
         """Return the time series for the given label values, which must come from a small fixed set."""
         series = self._series.get(values)
         if series is None:
-            series = self._series[values] = Series(self._bounds)
+            series = self._series[values] = HistogramSeries(self._bounds)
         return series
 
     def collect(self) -> Iterator[Metric]:
@@ -50,7 +50,7 @@ class Durations(Collector):
         yield family
 
 
-class Series:
+class HistogramSeries:
     """The bucket counts and total seconds of a histogram for one combination of labels."""
 
     __slots__ = ("_bounds", "counts", "seconds")

@@ -7,7 +7,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 
 
-def body_is_msgpack(header: str | None) -> bool:
+def is_msgpack_content_type(header: str | None) -> bool:
     """Return whether a Content-Type header selects msgpack rather than JSON, the default.
 
     Raises:
@@ -42,11 +42,11 @@ def wants_msgpack(accept: str | None) -> bool:
         media, *parameters = (piece.strip().lower() for piece in part.split(";"))
         if media in (wire.MEDIA_JSON, wire.MEDIA_MSGPACK):
             name = "json" if media == wire.MEDIA_JSON else "msgpack"
-            quality[name] = max(quality[name], _quality(parameters))
+            quality[name] = max(quality[name], _parse_quality_value(parameters))
     return quality["msgpack"] > 0 and quality["msgpack"] >= quality["json"]
 
 
-def _quality(parameters: list[str]) -> float:
+def _parse_quality_value(parameters: list[str]) -> float:
     for parameter in parameters:
         name, _, value = parameter.partition("=")
         if name.strip() == "q":

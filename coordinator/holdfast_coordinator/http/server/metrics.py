@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 
 from holdfast import wire
 from holdfast._version import __version__
-from holdfast_coordinator.http.server.histogram import Durations
+from holdfast_coordinator.http.server.histogram import DurationHistogram
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -40,15 +40,15 @@ _APPLY_BUCKETS: Final = (
 # A snapshot takes under a second for thousands of locks, a minute for a million, and times out after ten minutes.
 _SNAPSHOT_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 60, 120, 300, 600)
 
-QUOTA: Final = "quota."
+QUOTA_LIMIT_PREFIX: Final = "quota."
 """Prefix of the limit names that denote tenant quotas, as in `quota.<kind>:<tenant>`."""
 
-_LIMITS_OF_CONNECTIONS: Final = frozenset({"connections_max", "connections_per_peer_max"})
+_CONNECTION_LIMIT_NAMES: Final = frozenset({"connections_max", "connections_per_peer_max"})
 """Limits that drop a connection without a response, and so are counted separately from rejected requests."""
 
-_RENEW: Final = f"{wire.API_PREFIX}/sessions/renew"
+_RENEW_ROUTE: Final = f"{wire.API_PREFIX}/sessions/renew"
 
-METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"})
+KNOWN_HTTP_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"})
 """HTTP methods that get their own metric label; all others are labelled `other` to bound cardinality."""
 
 
@@ -65,13 +65,13 @@ class Metrics:
         """The metric label for each quota name."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
-        self._requests = self._durations(
+        self._requests = self._register_histogram(
             "holdfast_http_request_duration_seconds",
             "Time from receiving a request's headers until its response is ready.",
             ("route", "method", "status"),
             _REQUEST_BUCKETS,
         )
-        self._acquires = self._durations(
+        self._acquires = self._register_histogram(
             "holdfast_acquire_wait_seconds",
             "How long an acquire took to be decided, by its outcome.",
             ("outcome",),
@@ -112,80 +112,80 @@ class Metrics:
             ("reason",),
             registry=self.registry,
         )
-        fsync = self._durations(
+        fsync = self._register_histogram(
             "holdfast_journal_fsync_duration_seconds",
             "How long the disk took to make a group of journal records durable.",
             (),
             _DISK_BUCKETS,
         )
-        apply = self._durations(
+        apply = self._register_histogram(
             "holdfast_apply_duration_seconds",
             "Time to apply one log entry to the lock table.",
             (),
             _APPLY_BUCKETS,
         )
-        snapshot = self._durations(
+        snapshot = self._register_histogram(
             "holdfast_snapshot_duration_seconds",
             "Time to write a snapshot in a separate process and truncate the journal.",
             (),
             _SNAPSHOT_BUCKETS,
         )
         # Bound methods save a call for every grant or log entry. Their argument is in seconds.
-        self.observe_granted = self._acquires.of("granted").observe
-        self.observe_fsync = fsync.of().observe
-        self.observe_apply = apply.of().observe
-        self.observe_snapshot = snapshot.of().observe
+        self.observe_granted = self._acquires.get_series("granted").observe
+        self.observe_fsync = fsync.get_series().observe
+        self.observe_apply = apply.get_series().observe
+        self.observe_snapshot = snapshot.get_series().observe
 
-    def _durations(
+    def _register_histogram(
         self, name: str, text: str, labels: tuple[str, ...], buckets: tuple[float, ...]
-    ) -> Durations:
-        durations = Durations(name, text, labels, buckets)
+    ) -> DurationHistogram:
+        durations = DurationHistogram(name, text, labels, buckets)
         self.registry.register(durations)
         return durations
 
     def watch(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
-        self.registry.register(_NodeCollector(node))
+        self.registry.register(_NodeMetricsCollector(node))
 
-    def watch_connections(self, count: Callable[[], int]) -> None:
+    def track_connection_count(self, count: Callable[[], int]) -> None:
         """Set the callback that reports the number of open client connections."""
         self._connections.set_function(count)
 
     def count_connection_ended(self, reason: str) -> None:
         """Count a client connection that the node rejected or aborted."""
         self._connections_ended.labels(reason).inc()
-        if reason in _LIMITS_OF_CONNECTIONS:
+        if reason in _CONNECTION_LIMIT_NAMES:
             self._limits_reached.labels(reason).inc()
 
-    def watch_watchers(self, count: Callable[[], int]) -> None:
+    def track_watcher_count(self, count: Callable[[], int]) -> None:
         """Set the callback that reports the number of event watchers."""
         self._watchers.set_function(count)
 
-    def watch_streams(self, count: Callable[[], int]) -> None:
+    def track_stream_count(self, count: Callable[[], int]) -> None:
         """Set the callback that reports the number of open WebSocket streams."""
         self._streams.set_function(count)
 
     def observe_request(self, route: str, method: str, status: int, seconds: float) -> None:
         """Record the duration and status of an HTTP request."""
-        known = method if method in METHODS else "other"
-        self._requests.of(route, known, str(status)).observe(seconds)
+        known = method if method in KNOWN_HTTP_METHODS else "other"
+        self._requests.get_series(route, known, str(status)).observe(seconds)
 
     def observe_renewal(self, seconds: float, status: int = 200) -> None:
         """Record a lease renewal made over a WebSocket as an HTTP request, so that one metric covers all renewals."""
-        self.observe_request(_RENEW, "POST", status, seconds)
+        self.observe_request(_RENEW_ROUTE, "POST", status, seconds)
 
     def observe_acquire(self, outcome: str, seconds: float) -> None:
         """Record the duration of a lock acquire under its outcome: `granted` or an error code."""
-        self._acquires.of(outcome).observe(seconds)
+        self._acquires.get_series(outcome).observe(seconds)
 
     def count_rejected(self, reason: str, limit: str | None = None) -> None:
         """Count a rejected request by error code and, if given, by the limit that was reached."""
         self._rejected_by[reason].inc()  # cached: a label lookup costs more than the count
         if limit is not None:
-            self._limits_reached.labels(self._label_of(limit)).inc()
+            self._limits_reached.labels(self._get_limit_label(limit)).inc()
 
-    def _label_of(self, limit: str) -> str:
-        if not limit.startswith(QUOTA):
+    def _get_limit_label(self, limit: str) -> str:
+        if not limit.startswith(QUOTA_LIMIT_PREFIX):
             return limit
         kind, _, tenant = limit.partition(":")
         return f"{kind}:{self.quota_labels.get(tenant, 'unknown')}"
@@ -200,7 +200,7 @@ class Metrics:
         return encoder(self.registry), content_type
 
 
-class _NodeCollector(Collector):
+class _NodeMetricsCollector(Collector):
     """A Prometheus collector that reads the node's state at scrape time."""
 
     def __init__(self, node: NodePort) -> None:
@@ -280,7 +280,7 @@ class _NodeCollector(Collector):
         )
         for name, text, value in gauges:
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
-        yield from _vitals(report.vitals)
+        yield from _collect_health_metrics(report.vitals)
         closed_by = {"delay": counts.delayed, "in_doubt": counts.in_doubt, "done": counts.done}
         closed = GaugeMetricFamily(
             "holdfast_closed_keys",
@@ -334,21 +334,21 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
 
     `status.leader` is not enough, because a partitioned node keeps reporting the last leader that it knew.
     """
-    near = {status.node, *(peer.name for peer in report.peers if peer.connected)}
-    return status.leader in near
+    reachable = {status.node, *(peer.name for peer in report.peers if peer.connected)}
+    return status.leader in reachable
 
 
-def _vitals(vitals: Vitals) -> Iterator[Metric]:
+def _collect_health_metrics(vitals: Vitals) -> Iterator[Metric]:
     """Yield gauges for free disk space and certificate expiry, omitting unknown values."""
     if vitals.disk_free_bytes is not None:
         text = "Free bytes on the file system of the data directory."
         yield GaugeMetricFamily("holdfast_disk_free_bytes", text, value=vitals.disk_free_bytes)
-    ends = GaugeMetricFamily(
+    expiry = GaugeMetricFamily(
         "holdfast_certificate_not_after_seconds",
         "Certificate expiry in Unix seconds, by configuration setting.",
         labels=("use",),
     )
     for certificate in vitals.certificates:
         if certificate.not_after_ms is not None:
-            ends.add_metric((certificate.use,), certificate.not_after_ms / 1000)
-    yield ends
+            expiry.add_metric((certificate.use,), certificate.not_after_ms / 1000)
+    yield expiry

@@ -15,52 +15,54 @@ from holdfast import wire
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.wrong_port import looks_like_http
 from holdfast_coordinator.http.server import problem_responses
-from holdfast_coordinator.http.server.direct import sent
+from holdfast_coordinator.http.server.fast_path import encode_http_response
 
 if TYPE_CHECKING:
     from asyncio import Future
 
-HEAD_BYTES_MAX: Final = 64 * 1024
+DISCARD_BYTES_MAX: Final = 64 * 1024
 """Request bytes discarded before closing, because unread data causes a TCP reset that can overtake the response."""
 
 
-async def was_turned_away(raw: socket.socket, seconds: float) -> bool:
+async def reject_if_plaintext(raw: socket.socket, seconds: float) -> bool:
     """Send an error and close the socket if the client speaks plain HTTP, and return whether that happened.
 
     Raises:
         OSError: The socket failed or stayed silent for `seconds`. The socket has been closed.
     """
     try:
-        first = await _first_bytes(raw, seconds)
+        first = await _peek_first_bytes(raw, seconds)
     except BaseException:
         raw.close()
         raise
     if not looks_like_http(first):
         return False
     with raw, contextlib.suppress(OSError):  # the client may have disconnected
-        raw.recv(HEAD_BYTES_MAX)
-        raw.send(_answer())
+        raw.recv(DISCARD_BYTES_MAX)
+        raw.send(_encode_tls_required_response())
     return True
 
 
-async def _first_bytes(raw: socket.socket, seconds: float) -> bytes:
+async def _peek_first_bytes(raw: socket.socket, seconds: float) -> bytes:
     loop = asyncio.get_running_loop()
-    there: Future[None] = loop.create_future()
-    loop.add_reader(raw, _tell, there)
+    readable_future: Future[None] = loop.create_future()
+    loop.add_reader(raw, _mark_readable, readable_future)
     try:
         async with asyncio.timeout(seconds):
-            await there
+            await readable_future
     finally:
         loop.remove_reader(raw)
     return raw.recv(4, socket.MSG_PEEK)
 
 
-def _tell(there: Future[None]) -> None:
-    if not there.done():
-        there.set_result(None)
+def _mark_readable(readable_future: Future[None]) -> None:
+    if not readable_future.done():
+        readable_future.set_result(None)
 
 
-def _answer() -> bytes:
+def _encode_tls_required_response() -> bytes:
     problem = bad_request("address", "uses plain HTTP, but this port speaks TLS; write https://")
     headers = f"Content-Type: {wire.MEDIA_PROBLEM}\r\nConnection: close\r\n"
-    return sent(problem.status, headers.encode(), problem_responses.body_of(problem))
+    return encode_http_response(
+        problem.status, headers.encode(), problem_responses.encode_error_body(problem)
+    )

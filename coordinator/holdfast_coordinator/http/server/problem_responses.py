@@ -25,20 +25,22 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config import HttpLimits
 
 _log = structlog.get_logger("holdfast.http")
-_encode = msgspec.json.Encoder().encode
+_encode_json = msgspec.json.Encoder().encode
 
 
-def response(problem: Problem) -> web.Response:
+def build_error_response(problem: Problem) -> web.Response:
     """Build the HTTP error response for `problem`."""
-    return web.Response(body=body_of(problem), status=problem.status, headers=headers_of(problem))
+    return web.Response(
+        body=encode_error_body(problem), status=problem.status, headers=build_error_headers(problem)
+    )
 
 
-def body_of(problem: Problem) -> bytes:
+def encode_error_body(problem: Problem) -> bytes:
     """Encode `problem` as a JSON response body."""
-    return _encode(problem.body())
+    return _encode_json(problem.body())
 
 
-def headers_of(problem: Problem) -> dict[str, str]:
+def build_error_headers(problem: Problem) -> dict[str, str]:
     """Build the HTTP headers of an error response, including Retry-After where applicable."""
     retry_after_ms = problem.retry_after_ms
     headers = {"Content-Type": wire.MEDIA_PROBLEM, "Cache-Control": "no-store"}
@@ -64,7 +66,7 @@ def translate_admin_refusal() -> Iterator[None]:
         raise Problem(codes[refused.code], str(refused)) from None
 
 
-def of_http_exception(error: web.HTTPException) -> Problem:
+def convert_http_exception(error: web.HTTPException) -> Problem:
     """Convert an aiohttp exception, such as an unknown path or an oversized body, to an API error."""
     if error.status == 405:
         allow = error.headers.get("Allow", "")
@@ -83,10 +85,10 @@ def of_http_exception(error: web.HTTPException) -> Problem:
         )
     if 400 <= error.status < 500:
         return Problem(Code.BAD_REQUEST, error.reason or "the request is not valid")
-    return internal()
+    return build_internal_error()
 
 
-def of_unreadable_head(error: BaseException | None, limits: HttpLimits) -> Problem:
+def convert_parse_error(error: BaseException | None, limits: HttpLimits) -> Problem:
     """Convert a failure to parse the request line or headers to an API error.
 
     The parser's message is withheld because it quotes the request, which may contain a key or a credential.
@@ -104,7 +106,7 @@ def of_unreadable_head(error: BaseException | None, limits: HttpLimits) -> Probl
     )
 
 
-def internal() -> Problem:
+def build_internal_error() -> Problem:
     """Build a generic 500 error that reveals no details of the failure."""
     return Problem(
         Code.INTERNAL,
@@ -112,7 +114,7 @@ def internal() -> Problem:
     )
 
 
-def log_fault(error: BaseException | None, **where: Any) -> None:
+def log_internal_error(error: BaseException | None, **where: Any) -> None:
     """Log the type and traceback of an unexpected exception, omitting its message, which may quote request data."""
 
     lines = traceback.format_tb(error.__traceback__) if error is not None else []

@@ -30,21 +30,21 @@ class Rates:
     def __init__(self, rates: Sequence[Rate], now: Callable[[], float]) -> None:
         started = now()
         self._now = now
-        self._buckets = [_Bucket(rate, started) for rate in rates]
+        self._buckets = [_TokenBucket(rate, started) for rate in rates]
 
     def __bool__(self) -> bool:
         return bool(self._buckets)
 
-    def ask(self, keys: tuple[str, ...], owner: str | None) -> None:
+    def consume_token(self, keys: tuple[str, ...], owner: str | None) -> None:
         """Take one token from every bucket that matches the acquire's keys or owner.
 
         Raises:
             Problem: A matching bucket is empty (429).
         """
         now = self._now()
-        concerned = [bucket for bucket in self._buckets if bucket.counts(keys, owner)]
-        for bucket in concerned:
-            missing_seconds = bucket.fill(now)
+        matching = [bucket for bucket in self._buckets if bucket.applies_to(keys, owner)]
+        for bucket in matching:
+            missing_seconds = bucket.refill(now)
             if missing_seconds > 0:
                 rate = bucket.rate
                 raise Problem(
@@ -53,8 +53,8 @@ class Rates:
                     limit=f"quota.acquires_per_second:{rate.name}",
                     retry_after_ms=math.ceil(missing_seconds * 1000),
                 )
-        for bucket in concerned:
-            bucket.level -= 1
+        for bucket in matching:
+            bucket.tokens -= 1
 
 
 def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
@@ -67,32 +67,32 @@ def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
     owner = operation.owner
     if owner is None:
         owner = machine.session_owner(operation.session)
-    rates.ask(operation.keys, owner)
+    rates.consume_token(operation.keys, owner)
 
 
-def numbered(quotas: Iterable[Quota], rates: Iterable[Rate]) -> dict[str, str]:
+def assign_tenant_labels(quotas: Iterable[Quota], rates: Iterable[Rate]) -> dict[str, str]:
     """Number the tenants from 1, for metric labels that reveal neither key prefixes nor owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
 
 
-class _Bucket:
+class _TokenBucket:
     def __init__(self, rate: Rate, now: float) -> None:
         self.rate = rate
         self._capacity = max(1.0, rate.acquires_per_second * BURST_SECONDS)
-        self.level = self._capacity
+        self.tokens = self._capacity
         self._filled_at = now
 
-    def counts(self, keys: tuple[str, ...], owner: str | None) -> bool:
+    def applies_to(self, keys: tuple[str, ...], owner: str | None) -> bool:
         if self.rate.prefix is None:
             return self.rate.owner == owner
         prefix = self.rate.prefix
         return any(key.startswith(prefix) for key in keys)
 
-    def fill(self, now: float) -> float:
+    def refill(self, now: float) -> float:
         """Refill the token bucket and return the seconds until a token is available, or 0."""
         per_second = self.rate.acquires_per_second
-        self.level = min(self._capacity, self.level + (now - self._filled_at) * per_second)
+        self.tokens = min(self._capacity, self.tokens + (now - self._filled_at) * per_second)
         self._filled_at = now
         # Tolerate floating-point error accumulated over many small refills.
-        return 0.0 if self.level >= 1 - 1e-9 else (1 - self.level) / per_second
+        return 0.0 if self.tokens >= 1 - 1e-9 else (1 - self.tokens) / per_second

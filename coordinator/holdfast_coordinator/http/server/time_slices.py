@@ -10,56 +10,56 @@ import asyncio
 from collections import deque
 from typing import Final
 
-SECONDS_PER_TURN: Final = 0.004
+ITERATION_BUDGET_SECONDS: Final = 0.004
 """Time budget for heavy work per event loop iteration; an overrun is not charged to later iterations."""
 
 
-class Turns:
+class TimeSliceScheduler:
     """A FIFO scheduler that limits CPU-heavy work per event loop iteration.
 
     Await `wait_for_slice`, do the work without awaiting, then call `charge_time`.
     """
 
     def __init__(self) -> None:
-        self._left = SECONDS_PER_TURN
+        self._budget_seconds = ITERATION_BUDGET_SECONDS
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._is_renewed_soon = False
+        self._is_reset_scheduled = False
 
-    async def next(self) -> None:
+    async def wait_for_slice(self) -> None:
         """Wait until the caller may run its next slice of heavy work."""
-        if self._left > 0 and not self._waiting:
+        if self._budget_seconds > 0 and not self._waiting:
             return
         woken = asyncio.get_running_loop().create_future()
         self._waiting.append(woken)
-        self._renew_soon()
+        self._schedule_budget_reset()
         try:
             await woken
         except asyncio.CancelledError:
             if woken.done() and not woken.cancelled():
-                self._wake_one()  # pass on the slice of the cancelled request
+                self._wake_next_waiter()  # pass on the slice of the cancelled request
             raise
 
-    def spend(self, seconds: float) -> None:
+    def charge_time(self, seconds: float) -> None:
         """Deduct `seconds` from the time budget of the current event loop iteration."""
-        self._left -= seconds
-        self._renew_soon()
+        self._budget_seconds -= seconds
+        self._schedule_budget_reset()
 
-    def _renew_soon(self) -> None:
-        if not self._is_renewed_soon:
-            self._is_renewed_soon = True
-            asyncio.get_running_loop().call_soon(self._renew)
+    def _schedule_budget_reset(self) -> None:
+        if not self._is_reset_scheduled:
+            self._is_reset_scheduled = True
+            asyncio.get_running_loop().call_soon(self._reset_budget)
 
-    def _renew(self) -> None:
+    def _reset_budget(self) -> None:
         """Restore the time budget for a new event loop iteration and wake the next waiter."""
-        self._is_renewed_soon = False
-        self._left = SECONDS_PER_TURN
-        self._wake_one()
+        self._is_reset_scheduled = False
+        self._budget_seconds = ITERATION_BUDGET_SECONDS
+        self._wake_next_waiter()
 
-    def _wake_one(self) -> None:
+    def _wake_next_waiter(self) -> None:
         while self._waiting:
             woken = self._waiting.popleft()
             if not woken.done():
                 woken.set_result(None)
                 break
         if self._waiting:
-            self._renew_soon()
+            self._schedule_budget_reset()

@@ -37,16 +37,16 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import ClusterStatus, Unknown
 
-CALL_MAX: Final = 2**63 - 1
+CALL_NUMBER_MAX: Final = 2**63 - 1
 
 
-class Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+class RequestEntry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """One request in a WebSocket frame; `call` is a client-chosen number that the response echoes."""
 
     call: int
 
 
-class OpenEntry(Entry, frozen=True, tag=stream_wire.OPEN):
+class OpenSessionEntry(RequestEntry, frozen=True, tag=stream_wire.OPEN):
     """A stream request to open a session."""
 
     session: str
@@ -54,19 +54,19 @@ class OpenEntry(Entry, frozen=True, tag=stream_wire.OPEN):
     owner: str | None = None
 
 
-class RenewEntry(Entry, frozen=True, tag=stream_wire.RENEW):
+class RenewSessionEntry(RequestEntry, frozen=True, tag=stream_wire.RENEW):
     """A stream request to renew a session's lease."""
 
     session: str
 
 
-class CloseEntry(Entry, frozen=True, tag=stream_wire.CLOSE):
+class CloseSessionEntry(RequestEntry, frozen=True, tag=stream_wire.CLOSE):
     """A stream request to close a session and release its locks."""
 
     session: str
 
 
-class AcquireEntry(Entry, frozen=True, tag=stream_wire.ACQUIRE):
+class AcquireEntry(RequestEntry, frozen=True, tag=stream_wire.ACQUIRE):
     """A stream request to acquire a lock on `names`, which is one key or a list of keys.
 
     The attributes match those of the HTTP request body, so that both share one validator.
@@ -100,7 +100,7 @@ class AcquireEntry(Entry, frozen=True, tag=stream_wire.ACQUIRE):
         return None if isinstance(self.names, str) else self.names
 
 
-class ReleaseEntry(Entry, frozen=True, tag=stream_wire.RELEASE):
+class ReleaseEntry(RequestEntry, frozen=True, tag=stream_wire.RELEASE):
     """A stream request to release a held lock."""
 
     session: str
@@ -108,14 +108,14 @@ class ReleaseEntry(Entry, frozen=True, tag=stream_wire.RELEASE):
     outcome: ReleaseOutcome | None = None
 
 
-class CancelEntry(Entry, frozen=True, tag=stream_wire.CANCEL):
+class CancelEntry(RequestEntry, frozen=True, tag=stream_wire.CANCEL):
     """A stream request to cancel an earlier acquire, identified by its request id."""
 
     session: str
     request_id: int | str
 
 
-class CompleteEntry(Entry, frozen=True, tag=stream_wire.COMPLETE):
+class CompleteEntry(RequestEntry, frozen=True, tag=stream_wire.COMPLETE):
     """A stream request to release a lock and store the result of the work done under it."""
 
     session: str
@@ -125,7 +125,7 @@ class CompleteEntry(Entry, frozen=True, tag=stream_wire.COMPLETE):
     keys: list[str] | None = None
 
 
-class CheckpointEntry(Entry, frozen=True, tag=stream_wire.CHECKPOINT):
+class CheckpointEntry(RequestEntry, frozen=True, tag=stream_wire.CHECKPOINT):
     """A stream request to save the lock holder's progress for a later holder."""
 
     session: str
@@ -134,11 +134,11 @@ class CheckpointEntry(Entry, frozen=True, tag=stream_wire.CHECKPOINT):
     number: int | None = None
 
 
-class Watching(Entry, frozen=True):
+class WatchControlEntry(RequestEntry, frozen=True):
     """The base class of stream requests that control an event watch."""
 
 
-class WatchEntry(Watching, frozen=True, tag=stream_wire.WATCH):
+class WatchEntry(WatchControlEntry, frozen=True, tag=stream_wire.WATCH):
     """A stream request to watch lock events under a key prefix."""
 
     prefix: str = ""
@@ -146,28 +146,28 @@ class WatchEntry(Watching, frozen=True, tag=stream_wire.WATCH):
     window: int = stream_wire.EVENTS_WINDOW_MAX
 
 
-class MoreEntry(Watching, frozen=True, tag=stream_wire.EVENTS):
+class WatchCreditEntry(WatchControlEntry, frozen=True, tag=stream_wire.EVENTS):
     """A flow-control message that lets the watch numbered `call` send `count` more events."""
 
     count: int
 
 
-class UnwatchEntry(Watching, frozen=True, tag=stream_wire.UNWATCH):
+class UnwatchEntry(WatchControlEntry, frozen=True, tag=stream_wire.UNWATCH):
     """A stream request to cancel the event watch numbered `call`."""
 
 
-AnyOperation = (
-    OpenEntry
-    | RenewEntry
-    | CloseEntry
+AnyOperationEntry = (
+    OpenSessionEntry
+    | RenewSessionEntry
+    | CloseSessionEntry
     | AcquireEntry
     | ReleaseEntry
     | CancelEntry
     | CompleteEntry
     | CheckpointEntry
 )
-AnyWatch = WatchEntry | MoreEntry | UnwatchEntry
-AnyEntry = AnyOperation | AnyWatch
+AnyWatchEntry = WatchEntry | WatchCreditEntry | UnwatchEntry
+AnyEntry = AnyOperationEntry | AnyWatchEntry
 
 _decode_frame = msgspec.msgpack.Decoder(list[AnyEntry]).decode
 _decode_raw = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -183,7 +183,7 @@ class Wrong(NamedTuple):
     problem: Problem
 
 
-class Unreadable(Exception):
+class MalformedFrameError(Exception):
     """A frame so malformed that no error response can be matched to a request."""
 
 
@@ -196,36 +196,36 @@ def decode_frame(data: bytes) -> Sequence[AnyEntry | Wrong]:
     try:
         return _decode_frame(data)
     except msgspec.ValidationError:
-        return [_one(raw) for raw in _raws(data)]
+        return [_decode_or_reject_entry(raw) for raw in _split_frame(data)]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable("the frame is not valid msgpack") from error
+        raise MalformedFrameError("the frame is not valid msgpack") from error
 
 
-def _raws(data: bytes) -> list[msgspec.Raw]:
+def _split_frame(data: bytes) -> list[msgspec.Raw]:
     try:
         return _decode_raw(data)
     except msgspec.ValidationError as error:
-        raise Unreadable("the frame is not a msgpack array") from error
+        raise MalformedFrameError("the frame is not a msgpack array") from error
 
 
-def _one(raw: msgspec.Raw) -> AnyEntry | Wrong:
+def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | Wrong:
     try:
         entry: AnyEntry = _decode_entry(raw)
     except msgspec.ValidationError as error:
         message = str(error)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable("the frame is not valid msgpack") from error
+        raise MalformedFrameError("the frame is not valid msgpack") from error
     else:
         return entry
     try:
         items = _decode_any(raw)
         kind, call, *_ = items
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
-        raise Unreadable("a frame entry has no valid call number") from error
-    if type(call) is not int or not 0 < call <= CALL_MAX:
-        raise Unreadable("a frame entry has no valid call number")
+        raise MalformedFrameError("a frame entry has no valid call number") from error
+    if type(call) is not int or not 0 < call <= CALL_NUMBER_MAX:
+        raise MalformedFrameError("a frame entry has no valid call number")
     # As in HTTP bodies, null selects an optional field's default. This is rare, so it is handled last.
-    defaults = _DEFAULTS.get(kind, {}) if type(kind) is int else {}
+    defaults = _ENTRY_FIELD_DEFAULTS.get(kind, {}) if type(kind) is int else {}
     filled = [defaults.get(at) if each is None else each for at, each in enumerate(items)]
     if filled != items:
         try:
@@ -235,25 +235,25 @@ def _one(raw: msgspec.Raw) -> AnyEntry | Wrong:
         else:
             return entry
     try:
-        refuse_invalid(_with_names(kind, message))
+        refuse_invalid(_replace_index_with_field_name(kind, message))
     except Problem as problem:
         return Wrong(call, problem)
 
 
-def _with_names(kind: object, message: str) -> str:
+def _replace_index_with_field_name(kind: object, message: str) -> str:
     """Replace the array index in a msgspec error message with the field's name."""
-    place = _PLACE.search(message)
-    if place is None or type(kind) is not int or kind not in FIELDS:
+    place = _ARRAY_INDEX_PATTERN.search(message)
+    if place is None or type(kind) is not int or kind not in ENTRY_FIELD_NAMES:
         return message
-    name = FIELDS[kind][int(place[1]) - 1]
+    name = ENTRY_FIELD_NAMES[kind][int(place[1]) - 1]
     return message.replace(place[0], "`$." + {"names": "keys"}.get(name, name))
 
 
-_PLACE: Final = re.compile(r"`\$\[(\d+)\]")
-FIELDS: Final = {
+_ARRAY_INDEX_PATTERN: Final = re.compile(r"`\$\[(\d+)\]")
+ENTRY_FIELD_NAMES: Final = {
     struct.__struct_config__.tag: struct.__struct_fields__ for struct in get_args(AnyEntry)
 }
-_DEFAULTS: Final = {
+_ENTRY_FIELD_DEFAULTS: Final = {
     struct.__struct_config__.tag: {
         at: each.default
         for at, each in enumerate(msgspec.structs.fields(struct), start=1)
@@ -264,12 +264,12 @@ _DEFAULTS: Final = {
 """Default values of optional entry fields, by entry type and array index."""
 
 
-def call_of(entry: AnyOperation) -> str:
+def get_equivalent_route(entry: AnyOperationEntry) -> str:
     """Return the HTTP route equivalent to a stream entry, for looking up its access rule."""
     return ENTRY_ROUTES[type(entry)]
 
 
-def keys_of(entry: AnyOperation) -> Sequence[str] | None:
+def get_requested_keys(entry: AnyOperationEntry) -> Sequence[str] | None:
     """Return the lock keys of an acquire entry, or None for other entries."""
     if type(entry) is not AcquireEntry:
         return None
@@ -277,9 +277,9 @@ def keys_of(entry: AnyOperation) -> Sequence[str] | None:
 
 
 ENTRY_ROUTES: Final[dict[type, str]] = {
-    OpenEntry: "POST /v1/sessions",
-    RenewEntry: "POST /v1/sessions/renew",
-    CloseEntry: "POST /v1/sessions/close",
+    OpenSessionEntry: "POST /v1/sessions",
+    RenewSessionEntry: "POST /v1/sessions/renew",
+    CloseSessionEntry: "POST /v1/sessions/close",
     AcquireEntry: "POST /v1/locks/acquire",
     ReleaseEntry: "POST /v1/locks/release",
     CancelEntry: "POST /v1/locks/cancel",
@@ -288,12 +288,12 @@ ENTRY_ROUTES: Final[dict[type, str]] = {
 }
 
 
-def operation_of(entry: AnyOperation, limits: Limits) -> Operation:
+def operation_of(entry: AnyOperationEntry, limits: Limits) -> Operation:
     """Convert a stream entry to a lock table operation, raising `Problem` if a field is invalid."""
-    return _OPERATIONS[type(entry)](entry, _no_new_session, limits)
+    return _OPERATIONS[type(entry)](entry, _forbid_implicit_session, limits)
 
 
-def _no_new_session() -> str:
+def _forbid_implicit_session() -> str:
     raise AssertionError("internal error: a stream request must include a session id")
 
 
@@ -305,9 +305,9 @@ _OPERATIONS: Final = {
 # Responses
 
 
-def hello(node: str, heartbeat_seconds: float) -> list[Any]:
+def build_greeting(node: str, heartbeat_seconds: float) -> list[Any]:
     """Build the first entry of a connection, which announces the protocol version, limits and heartbeat interval."""
-    told = {
+    payload = {
         "version": stream_wire.STREAM_VERSION,
         "node": node,
         "window": stream_wire.WINDOW,
@@ -315,10 +315,10 @@ def hello(node: str, heartbeat_seconds: float) -> list[Any]:
         "frame_bytes_max": stream_wire.FRAME_BYTES_MAX,
         "heartbeat_ms": round(heartbeat_seconds * MS_PER_SECOND),
     }
-    return [stream_wire.HELLO, 0, told]
+    return [stream_wire.HELLO, 0, payload]
 
 
-def leader(status: ClusterStatus) -> tuple[Any, ...] | None:
+def build_leader_notice(status: ClusterStatus) -> tuple[Any, ...] | None:
     """Build the entry that announces the leader's address, or return None if this node leads or no leader is known."""
     for node in status.nodes:
         if node.name == status.leader != status.node:
@@ -326,14 +326,14 @@ def leader(status: ClusterStatus) -> tuple[Any, ...] | None:
     return None
 
 
-def members(status: ClusterStatus) -> tuple[Any, ...] | None:
+def build_members_notice(status: ClusterStatus) -> tuple[Any, ...] | None:
     """Build the entry that lists the members' URLs, or return None if the membership has never changed."""
     if not status.has_changed:
         return None
     return (stream_wire.MEMBERS, 0, [node.http for node in status.nodes])
 
 
-class Answered(Protocol):
+class SucceededRequest(Protocol):
     """The interface of a successful stream request from which a response can be built."""
 
     @property
@@ -345,14 +345,14 @@ class Answered(Protocol):
         """The successful result of the request's operation."""
 
 
-class Answer(NamedTuple):
+class NumberedOutcome(NamedTuple):
     """A successful outcome paired with the client's request number."""
 
     number: int
     outcome: Any
 
 
-SUCCESSES: Final = frozenset(
+SUCCESS_OUTCOME_TYPES: Final = frozenset(
     {
         *(Granted, Released, Renewed, SessionOpened),
         *(Closed, Cancelled, Completed, Checkpointed),
@@ -362,12 +362,16 @@ SUCCESSES: Final = frozenset(
 
 def answer_of(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
     """Build the response entry for one outcome, or return None if the outcome is a failure."""
-    return answers([Answer(call, outcome)])[0] if type(outcome) in SUCCESSES else None
+    return (
+        build_success_responses([NumberedOutcome(call, outcome)])[0]
+        if type(outcome) in SUCCESS_OUTCOME_TYPES
+        else None
+    )
 
 
-def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
+def build_success_responses(calls: Iterable[SucceededRequest]) -> list[tuple[Any, ...]]:
     """Build the response entries for a batch of successful requests."""
-    told: list[tuple[Any, ...]] = []
+    payload: list[tuple[Any, ...]] = []
     for call in calls:
         number, outcome = call.number, call.outcome
         kind = type(outcome)
@@ -395,11 +399,11 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
                 before,
             )
             if outcome.checkpoints or outcome.recovering:
-                notes = [
+                checkpoints = [
                     None if each is None else (each.token, each.value)
                     for each in outcome.checkpoints or (None,) * len(before)
                 ]
-                entry = (*entry, notes)
+                entry = (*entry, checkpoints)
                 if outcome.recovering:
                     entry = (*entry, outcome.recovering)
         elif kind is Renewed:
@@ -414,8 +418,8 @@ def answers(calls: Iterable[Answered]) -> list[tuple[Any, ...]]:
             entry = (stream_wire.COMPLETE, number, outcome.remaining_ms)
         else:
             entry = (stream_wire.CHECKPOINT, number)
-        told.append(entry)
-    return told
+        payload.append(entry)
+    return payload
 
 
 def refused(call: int, problem: Problem) -> tuple[Any, ...]:
@@ -423,11 +427,11 @@ def refused(call: int, problem: Problem) -> tuple[Any, ...]:
     return (stream_wire.REFUSED, call, problem.status, problem.body())
 
 
-def ended(session: str) -> tuple[Any, ...]:
+def build_session_ended_notice(session: str) -> tuple[Any, ...]:
     """Build the entry that notifies a client that its session has ended."""
     return (stream_wire.ENDED, 0, session)
 
 
-def forced(session: str, tokens: tuple[int, ...]) -> tuple[Any, ...]:
+def build_force_release_notice(session: str, tokens: tuple[int, ...]) -> tuple[Any, ...]:
     """Build the entry that notifies a client that an operator force-released its holds."""
     return (stream_wire.FORCED, 0, session, tokens)

@@ -17,41 +17,41 @@ from holdfast.protocol.history_views import record_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.watching import dropped
 from holdfast.table.event_log import NoLongerKept
-from holdfast_coordinator.http.routes.events import start_after
+from holdfast_coordinator.http.routes.events import resolve_start_revision
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
     from holdfast_coordinator.http.routes.calls import Calls
     from holdfast_coordinator.http.stream.frames import WatchEntry
-    from holdfast_coordinator.http.stream.watchers import Watchers
+    from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 EVENTS_PER_ENTRY_MAX: Final = 32
 """Maximum events sent between two checks for backpressure on the connection."""
 
 
-class Speaker(Protocol):
+class WatchConnection(Protocol):
     """The connection through which a watch sends events to its client."""
 
-    def say(self, entry: Sequence[Any]) -> None:
+    def queue_entry(self, entry: Sequence[Any]) -> None:
         """Append an entry to the next outgoing frame."""
 
-    def refuse(self, call: int, problem: Problem) -> None:
+    def queue_error(self, call: int, problem: Problem) -> None:
         """Queue an error response for request number `call`."""
 
-    def taken(self) -> Awaitable[bool]:
+    def wait_until_writable(self) -> Awaitable[bool]:
         """Wait for room in the send buffer, returning False if the connection was aborted instead."""
         ...
 
 
-class Watch:
+class EventWatch:
     """One WebSocket client's subscription to the lock events under some key prefixes."""
 
     def __init__(
         self,
-        calls: Calls,
-        watchers: Watchers,
-        speaker: Speaker,
+        context: Calls,
+        watchers: WatcherRegistry,
+        connection: WatchConnection,
         entry: WatchEntry,
         prefixes: tuple[str, ...],
         heartbeat_seconds: float,
@@ -66,37 +66,37 @@ class Watch:
         self.call: Final = entry.call
         self._prefixes = prefixes
         fields.in_range("window", entry.window, 1, stream_wire.EVENTS_WINDOW_MAX)
-        watchers.enter(calls.limits.watchers_max)
+        watchers.register(context.limits.watchers_max)
         self._after = entry.after
-        self._room = entry.window
-        self._has_room = asyncio.Event()
-        self._calls = calls
+        self._credit = entry.window
+        self._has_credit = asyncio.Event()
+        self._context = context
         self._watchers = watchers
-        self._speaker = speaker
+        self._connection = connection
         self._heartbeat_seconds = heartbeat_seconds
-        self._quiet_until = 0.0
+        self._next_heartbeat_at = 0.0
 
-    def more(self, count: int) -> None:
+    def add_credit(self, count: int) -> None:
         """Allow `count` more events to be sent, raising `Problem` if that exceeds the maximum window."""
-        fields.in_range("count", count, 1, stream_wire.EVENTS_WINDOW_MAX - self._room)
-        self._room += count
-        self._has_room.set()
+        fields.in_range("count", count, 1, stream_wire.EVENTS_WINDOW_MAX - self._credit)
+        self._credit += count
+        self._has_credit.set()
 
     async def run(self) -> None:
         """Confirm the watch to the client and send events until the watch fails or is cancelled."""
         try:
-            after = await start_after(self._calls, self._after)
-            first = (await self._calls.node.whole()).event_log.first_revision
-            self._say((stream_wire.WATCH, self.call, after, first))
-            self._ended(await self._follow(after))
+            after = await resolve_start_revision(self._context, self._after)
+            first = (await self._context.node.whole()).event_log.first_revision
+            self._send_entry((stream_wire.WATCH, self.call, after, first))
+            self._count_termination(await self._stream_events(after))
         except Problem as problem:
-            self._speaker.refuse(self.call, problem)
+            self._connection.queue_error(self.call, problem)
         except NoLongerKept:
-            self._ended("no_longer_kept")
-            event_log = (await self._calls.node.whole()).event_log
-            self._speaker.refuse(self.call, dropped(event_log.first_revision))
+            self._count_termination("no_longer_kept")
+            event_log = (await self._context.node.whole()).event_log
+            self._connection.queue_error(self.call, dropped(event_log.first_revision))
 
-    async def _follow(self, after: int) -> str:
+    async def _stream_events(self, after: int) -> str:
         """Send the events after a revision until the watch must end, and return the reason.
 
         Raises:
@@ -109,35 +109,35 @@ class Watch:
             for record in records:
                 keys = [key for key in record.keys if key.startswith(self._prefixes)]
                 if keys:
-                    if self._room == 0 or len(events) == EVENTS_PER_ENTRY_MAX:
-                        if not await self._send(events, after):
+                    if self._credit == 0 or len(events) == EVENTS_PER_ENTRY_MAX:
+                        if not await self._send_events(events, after):
                             return "slow_reader"
                         events = []
                     events.append(record_view(record, keys))
-                    self._room -= 1
+                    self._credit -= 1
                 after = record.revision
-            if not await self._send(events, after):
+            if not await self._send_events(events, after):
                 return "slow_reader"
             if not records:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(self._quiet_until):
-                        await watchers.grown(after)
+                    async with asyncio.timeout_at(self._next_heartbeat_at):
+                        await watchers.wait_for_events(after)
         return "stopping"
 
-    async def _send(self, events: list[Any], revision: int) -> bool:
+    async def _send_events(self, events: list[Any], revision: int) -> bool:
         """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
-        if events or asyncio.get_running_loop().time() >= self._quiet_until:
-            self._say((stream_wire.EVENTS, self.call, events, revision))
-            if not await self._speaker.taken():
+        if events or asyncio.get_running_loop().time() >= self._next_heartbeat_at:
+            self._send_entry((stream_wire.EVENTS, self.call, events, revision))
+            if not await self._connection.wait_until_writable():
                 return False
-        while self._room == 0:
-            self._has_room.clear()
-            await self._has_room.wait()
+        while self._credit == 0:
+            self._has_credit.clear()
+            await self._has_credit.wait()
         return True
 
-    def _say(self, entry: Sequence[Any]) -> None:
-        self._speaker.say(entry)
-        self._quiet_until = asyncio.get_running_loop().time() + self._heartbeat_seconds
+    def _send_entry(self, entry: Sequence[Any]) -> None:
+        self._connection.queue_entry(entry)
+        self._next_heartbeat_at = asyncio.get_running_loop().time() + self._heartbeat_seconds
 
-    def _ended(self, reason: str) -> None:
-        self._calls.metrics.count_watch_ended(reason)
+    def _count_termination(self, reason: str) -> None:
+        self._context.metrics.count_watch_ended(reason)

@@ -18,49 +18,49 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import Record
     from holdfast_coordinator.node.types import NodePort
 
-GATHER_SECONDS: Final = 0.005
+EVENT_BATCH_DELAY_SECONDS: Final = 0.005
 """Delay between a new event and waking the watchers, so that nearby events are sent together."""
 
-SECONDS_PER_WATCHER: Final = 0.0008
+WAKE_PAUSE_SECONDS_PER_WATCHER: Final = 0.0008
 """Pause per woken watcher before the next batch of watchers is woken.
 
 Serving a watcher takes about 80 microseconds, so watchers use at most a tenth of the node's time, and 1,000 of them see
 an event within a second.
 """
 
-RECORDS_PER_STEP_MAX: Final = 256
+RECORDS_PER_READ_MAX: Final = 256
 """Maximum event records read for one watcher at a time, which takes about 2 ms."""
 
-WOKEN_TOGETHER: Final = 20
+WAKE_BATCH_SIZE: Final = 20
 """Watchers woken per event loop iteration, which takes about 2 ms."""
 
 
-class Watchers:
+class WatcherRegistry:
     """A registry that counts a node's event watchers and wakes them in paced batches."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
         self._waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()
-        self._last = node.machine.event_log.last_revision
-        self._told = 0
-        self._busy = False
-        self._unsubscribe = node.on_applied(self._applied)
-        self._turn = asyncio.Semaphore(1)
+        self._last_revision = node.machine.event_log.last_revision
+        self._notified_revision = 0
+        self._is_waking = False
+        self._unsubscribe = node.on_applied(self._on_entry_applied)
+        self._unpack_lock = asyncio.Semaphore(1)
         self.count = 0
         self.stopping = False
 
-    def enter(self, count_max: int) -> None:
+    def register(self, count_max: int) -> None:
         """Register an event watcher, raising `Problem` if the node already has `count_max` of them."""
         if self.count >= count_max:
             detail = f"this node has its maximum of {count_max} event watchers; try another node"
             raise Problem(Code.LIMIT_REACHED, detail, limit="watchers_max")
         self.count += 1
 
-    def leave(self) -> None:
+    def unregister(self) -> None:
         """Release the slot of an event watcher that has ended."""
         self.count -= 1
 
-    async def grown(self, after: int) -> None:
+    async def wait_for_events(self, after: int) -> None:
         """Wait until the event log has a record newer than revision `after`, or the node is stopping."""
         while not self.stopping and (await self._node.whole()).event_log.last_revision <= after:
             woken = asyncio.get_running_loop().create_future()
@@ -82,11 +82,11 @@ class Watchers:
         """
         event_log = (await self._node.whole()).event_log
         if after + 1 >= event_log.open_first:
-            return event_log.read(after, RECORDS_PER_STEP_MAX)
-        async with self._turn:
+            return event_log.read(after, RECORDS_PER_READ_MAX)
+        async with self._unpack_lock:
             # The node may have loaded a snapshot meanwhile, so the event log is read again.
             event_log = (await self._node.whole()).event_log
-            records = event_log.read(after, RECORDS_PER_STEP_MAX)
+            records = event_log.read(after, RECORDS_PER_READ_MAX)
             await asyncio.sleep(0)
         return records
 
@@ -94,37 +94,41 @@ class Watchers:
         """Wake all watchers for the last time because the node is shutting down."""
         self.stopping = True
         self._unsubscribe()
-        self._wake(len(self._waiting))
+        self._wake_watchers(len(self._waiting))
 
-    def _applied(self) -> None:
+    def _on_entry_applied(self) -> None:
         """Schedule a wake-up of the watchers if the event log grew; runs after every log entry, so must be cheap."""
         if self.count:
-            self._last = self._node.machine.event_log.last_revision
-            self._tell_soon()
+            self._last_revision = self._node.machine.event_log.last_revision
+            self._schedule_wakeup()
 
-    def _tell_soon(self) -> None:
-        if self.count and not self._busy and self._last != self._told:
-            self._busy = True
-            asyncio.get_running_loop().call_later(GATHER_SECONDS, self._tell)
+    def _schedule_wakeup(self) -> None:
+        if self.count and not self._is_waking and self._last_revision != self._notified_revision:
+            self._is_waking = True
+            asyncio.get_running_loop().call_later(
+                EVENT_BATCH_DELAY_SECONDS, self._start_wakeup_round
+            )
 
-    def _tell(self) -> None:
-        self._told = self._last
-        self._tell_some(len(self._waiting))
+    def _start_wakeup_round(self) -> None:
+        self._notified_revision = self._last_revision
+        self._wake_batch(len(self._waiting))
 
-    def _tell_some(self, count: int) -> None:
+    def _wake_batch(self, count: int) -> None:
         """Wake one batch of the first `count` waiting watchers, and schedule the next batch."""
-        woken = self._wake(min(count, WOKEN_TOGETHER))
-        pause_seconds = woken * SECONDS_PER_WATCHER
-        asyncio.get_running_loop().call_later(pause_seconds, self._told_some, count - woken)
+        woken = self._wake_watchers(min(count, WAKE_BATCH_SIZE))
+        pause_seconds = woken * WAKE_PAUSE_SECONDS_PER_WATCHER
+        asyncio.get_running_loop().call_later(
+            pause_seconds, self._continue_wakeup_round, count - woken
+        )
 
-    def _told_some(self, rest: int) -> None:
+    def _continue_wakeup_round(self, rest: int) -> None:
         if rest > 0 and self._waiting:
-            self._tell_some(rest)
+            self._wake_batch(rest)
         else:
-            self._busy = False
-            self._tell_soon()  # what has happened since
+            self._is_waking = False
+            self._schedule_wakeup()  # what has happened since
 
-    def _wake(self, count: int) -> int:
+    def _wake_watchers(self, count: int) -> int:
         count = min(count, len(self._waiting))
         for _ in range(count):
             woken, _ = self._waiting.popitem(last=False)

@@ -17,7 +17,7 @@ from holdfast_coordinator import descriptors
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.http.server import app, connections
-from holdfast_coordinator.http.server.connections import Doors, peer_of
+from holdfast_coordinator.http.server.connections import ConnectionLimiter, peer_of
 from holdfast_coordinator.server_certificates import ServerCertificate, ServerFiles
 
 if TYPE_CHECKING:
@@ -63,13 +63,13 @@ async def bound_passes(port: int) -> None:
 @pytest.fixture
 def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Set when a connection has left its place."""
-    event, leave = asyncio.Event(), Doors.leave
+    event, leave = asyncio.Event(), ConnectionLimiter.release_slot
 
-    def tell(doors: Doors, peer: str) -> None:
+    def tell(doors: ConnectionLimiter, peer: str) -> None:
         leave(doors, peer)
         event.set()
 
-    monkeypatch.setattr(Doors, "leave", tell)
+    monkeypatch.setattr(ConnectionLimiter, "release_slot", tell)
     return event
 
 
@@ -279,7 +279,7 @@ async def test_an_answer_that_is_not_taken_ends_the_connection(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is on its way to a caller that reads nothing does not stay in the memory of the node."""
-    monkeypatch.setattr(connections, "ANSWER_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(connections, "RESPONSE_WRITE_TIMEOUT_SECONDS", 0.1)
     caller: Caller = await serve(node)
     for number in range(500):
         await caller.acquire(f"{number:03}" + "k" * 500, owner="o" * 200)
@@ -306,16 +306,16 @@ async def test_the_rest_of_an_answer_does_not_keep_a_closed_connection(
     ends: str,
 ) -> None:
     """Whether it was closed after this answer or because it was idle. A small rest makes nobody wait, so nothing else finds it."""
-    monkeypatch.setattr(connections, "ANSWER_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(connections, "RESPONSE_WRITE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(app, "KEEPALIVE_SECONDS", 0.05)
-    connection_made = connections.Connection.connection_made
+    connection_made = connections.HttpConnection.connection_made
 
     def never_pause(connection: Any, transport: Any) -> None:
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         transport.set_write_buffer_limits(2**30)
         connection_made(connection, transport)
 
-    monkeypatch.setattr(connections.Connection, "connection_made", never_pause)
+    monkeypatch.setattr(connections.HttpConnection, "connection_made", never_pause)
     caller: Caller = await serve(node)
     with socket.socket() as narrow:
         narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -352,7 +352,7 @@ async def test_what_never_gets_through_tls_counts_and_is_ended(
     secure: tuple[HttpServer, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It takes a place of its peer, for as long as a handshake may take, and none of anybody else."""
-    monkeypatch.setattr(connections, "TLS_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(connections, "TLS_HANDSHAKE_TIMEOUT_SECONDS", 0.5)
     server, context = secure
     silent = [await connect(server.port, peer=THERE) for _ in range(3)]
     reader, writer = await connect(server.port, peer=THERE)
@@ -427,22 +427,22 @@ def test_the_doors_count_right() -> None:
     """Whatever comes and goes, in whatever order: never more than the bounds, and nothing is remembered of who has left."""
     chance = random.Random(1)  # noqa: S311
     refused: list[str] = []
-    doors = Doors(20, 8, refused.append)
+    doors = ConnectionLimiter(20, 8, refused.append)
     inside: list[str] = []
     for _ in range(5_000):
         if inside and chance.random() < 0.45:
             peer = inside.pop(chance.randrange(len(inside)))
-            doors.leave(peer)
+            doors.release_slot(peer)
         else:
             peer = f"peer {chance.randrange(5)}"
             may = len(inside) < 20 and inside.count(peer) < 8
-            assert doors.enter(peer) == may
+            assert doors.try_reserve_slot(peer) == may
             if may:
                 inside.append(peer)
         assert doors.count == len(inside)
     assert set(refused) == {"connections_max", "connections_per_peer_max"}
     for peer in inside:
-        doors.leave(peer)
+        doors.release_slot(peer)
     assert (doors.count, doors._by_peer) == (0, {})
 
 

@@ -195,7 +195,7 @@ async def test_nobody_can_tell_which_way_a_call_went(
     access = access_of(identity("worker", grant("acquire", "k", "a", "b"))) if with_access else None
     told = []
     for is_direct in (True, False):
-        monkeypatch.setattr(connections, "can_answer_directly", lambda it=is_direct: it)
+        monkeypatch.setattr(connections, "can_use_fast_path", lambda it=is_direct: it)
         node = make_node(waits_end_at_once=True)
         caller = await serve(node, access=access, new_session=lambda: "n" * 32)
         wire = Wire(*await asyncio.open_connection("127.0.0.1", caller.port))
@@ -240,7 +240,9 @@ async def test_a_new_body_field_takes_the_general_path(serve, node, monkeypatch)
     monkeypatch.setitem(calls.CALLS, path, dataclasses.replace(definition, body=extended))
     wire = await opened((await serve(node)).port)
     general = []
-    monkeypatch.setattr(connections.Connection, "request_began", lambda _: general.append(path))
+    monkeypatch.setattr(
+        connections.HttpConnection, "on_request_started", lambda _: general.append(path)
+    )
     for fields, expected in (({}, []), ({"priority": 0}, []), ({"priority": 1}, [path])):
         assert (await wire.post(path, {"ttl_ms": 10_000, **fields}))[0] == 201
         assert general == expected
@@ -307,13 +309,13 @@ async def test_a_grant_that_meets_a_closing_connection_is_given_back(serve, node
     pensive = _Pensive(node)
     caller = await serve(pensive)
     made = []
-    connection_made = connections.Connection.connection_made
+    connection_made = connections.HttpConnection.connection_made
 
     def remember(connection: Any, transport: Any) -> None:
         made.append(transport)
         connection_made(connection, transport)
 
-    monkeypatch.setattr(connections.Connection, "connection_made", remember)
+    monkeypatch.setattr(connections.HttpConnection, "connection_made", remember)
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     writer.write(request(ACQUIRE, BODY))
     submission = await pensive.asked.get()
@@ -352,13 +354,13 @@ class _Parser:
 )
 def test_nothing_is_refused_early_on_an_unknown_aiohttp(handler, parser, version):
     """One that lacks a part that this needs, or that was never tried."""
-    assert connections.can_answer_directly(web.RequestHandler, _Parser, "3.14.5")
-    assert not connections.can_answer_directly(handler, parser, version)
+    assert connections.can_use_fast_path(web.RequestHandler, _Parser, "3.14.5")
+    assert not connections.can_use_fast_path(handler, parser, version)
 
 
 async def test_without_early_refusals_the_node_refuses(serve, node, monkeypatch):
     """On such an aiohttp every request is answered, in the same words."""
-    monkeypatch.setattr(connections, "can_answer_directly", lambda: False)
+    monkeypatch.setattr(connections, "can_use_fast_path", lambda: False)
     caller = await serve(node)
     wire = await opened(caller.port)
     node.is_full = True

@@ -1,11 +1,11 @@
-// Asks for a credential, if the cluster wants one.
-import { useToken } from "./api.js";
+// The sign-in form, shown when the cluster requires a credential.
+import { setToken } from "./api.js";
 import { button, code, div, form, h1, input, label, p } from "./elements.js";
 
-export function access(wasRefused, go) {
+export function signInForm(wasRefused, go) {
   const submit = (event) => {
     event.preventDefault();
-    useToken(event.target.elements.token.value.trim());
+    setToken(event.target.elements.token.value.trim());
     go();
   };
   return form(

@@ -1,24 +1,24 @@
-// The dialog in which an action is explained, given a reason and a name, done, and its outcome told.
+// The dialog that explains an operator action, asks for a reason and a name, runs the action and shows the result.
 import { Component, createRef, h } from "./preact.mjs";
-import { Refused, Silent } from "./api.js";
+import { ApiError, NoResponseError } from "./api.js";
 import { button, dialog, div, form, h2, input, label, li, p, small, textarea, ul } from "./elements.js";
 
 const REASON_CHARS_MAX = 200;
 const OPERATOR_CHARS_MAX = 100;
 
-let operator = ""; // asked for once, and kept with the page
+let operator = ""; // remembered until the page is reloaded
 
-class Intervening extends Component {
+class ActionDialog extends Component {
   frame = createRef();
-  state = { isRunning: false, told: null, progress: "", problem: null };
+  state = { isRunning: false, results: null, progress: "", problem: null };
 
   componentDidMount() {
     this.frame.current.showModal();
   }
 
-  // The form has gone, and the focus with it.
-  componentDidUpdate(_, { told }) {
-    if (told === null && this.state.told !== null) this.frame.current.querySelector("button").focus();
+  // Restore the focus after the result replaces the form.
+  componentDidUpdate(_, { results }) {
+    if (results === null && this.state.results !== null) this.frame.current.querySelector("button").focus();
   }
 
   async run(event) {
@@ -27,20 +27,20 @@ class Intervening extends Component {
     operator = name.trim();
     this.setState({ isRunning: true, problem: null });
     try {
-      const told = await this.props.action.run(reason.trim(), operator, (progress) => this.setState({ progress }), values);
-      this.setState({ told, isRunning: false });
+      const results = await this.props.action.run(reason.trim(), operator, (progress) => this.setState({ progress }), values);
+      this.setState({ results, isRunning: false });
     } catch (problem) {
       this.setState({ problem, isRunning: false });
-      if (!(problem instanceof Refused || problem instanceof Silent)) throw problem;
+      if (!(problem instanceof ApiError || problem instanceof NoResponseError)) throw problem;
     }
     this.props.done();
   }
 
-  render({ action, close }, { told }) {
+  render({ action, close }, { results }) {
     return dialog(
       { ref: this.frame, onClose: close, "aria-labelledby": "what" },
       h2({ id: "what" }, action.heading),
-      told === null ? this.question(action) : this.outcome(told),
+      results === null ? this.question(action) : this.outcome(results),
     );
   }
 
@@ -54,7 +54,7 @@ class Intervening extends Component {
       field("reason", "Reason", { required: true, pattern: ".*\\S.*", maxlength: REASON_CHARS_MAX, autofocus: fields.length === 0, placeholder: example }),
       field("operator", "Your name", { required: true, pattern: ".*\\S.*", maxlength: OPERATOR_CHARS_MAX, defaultValue: operator, autocomplete: "name" }),
       p({ class: "faint" }, "The history and the audit log record the reason and your name."),
-      p({ class: "problem", role: "alert" }, problem ? outcomeOf(problem) : progress),
+      p({ class: "problem", role: "alert" }, problem ? describeError(problem) : progress),
       div(
         { class: "buttons" },
         button({ type: "button", onClick: () => this.frame.current.close() }, "Cancel"),
@@ -63,10 +63,10 @@ class Intervening extends Component {
     );
   }
 
-  outcome = (told) =>
+  outcome = (results) =>
     div(
       { role: "status" },
-      told.map((sentence, number) => p({ key: number }, sentence)),
+      results.map((sentence, number) => p({ key: number }, sentence)),
       div({ class: "buttons" }, button({ type: "button", onClick: () => this.frame.current.close() }, "Close")),
     );
 }
@@ -79,12 +79,12 @@ const field = (name, words, { hint, ...more }) =>
     hint ? small({ id: `${name}-hint`, class: "faint" }, hint) : null,
   );
 
-function outcomeOf(problem) {
-  const isUnknown = problem instanceof Silent || ["unknown_outcome", "internal"].includes(problem.code);
-  if (isUnknown) return "There was no answer, so it may have happened or not. Do it again: it never happens twice, and never to the next holder.";
-  if (problem.code === "forbidden") return "Your identity may not do that. Nothing was changed.";
+function describeError(problem) {
+  const isUnknown = problem instanceof NoResponseError || ["unknown_outcome", "internal"].includes(problem.code);
+  if (isUnknown) return "The outcome is unknown. It is safe to retry: the action never applies twice or to the next holder.";
+  if (problem.code === "forbidden") return "Permission denied. Nothing was changed.";
   if (problem.code === "not_held") return "That hold has ended already. Nothing was changed.";
   return `Nothing was changed: ${problem.message}.`;
 }
 
-export const intervening = (action, close, done) => h(Intervening, { key: "intervening", action, close, done });
+export const actionDialog = (action, close, done) => h(ActionDialog, { key: "intervening", action, close, done });

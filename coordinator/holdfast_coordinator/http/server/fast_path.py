@@ -29,9 +29,9 @@ from holdfast.table.operations import Acquire
 from holdfast.wire import Code
 from holdfast_coordinator.access import EVERYBODY, Identity
 from holdfast_coordinator.http.auth.authentication import find
-from holdfast_coordinator.http.auth.ownership import owned, shown
+from holdfast_coordinator.http.auth.ownership import restore_client_session_id, scope_to_identity
 from holdfast_coordinator.http.auth.rights import authorize
-from holdfast_coordinator.http.routes.holds import PATHS
+from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.node.types import Submission, Unknown, overloaded
 
@@ -47,9 +47,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.routes.calls import Calls
     from holdfast_coordinator.http.server.rate_limits import Rates
 
-ACQUIRE: Final = f"{wire.API_PREFIX}/locks/acquire"
-_PATHS: Final = (ACQUIRE, *(wire.API_PREFIX + path for path in PATHS))
-HEADS_BEGIN: Final = tuple(f"POST {path} HTTP/1.1\r\n".encode() for path in _PATHS)
+ACQUIRE_PATH: Final = f"{wire.API_PREFIX}/locks/acquire"
+_ELIGIBLE_URL_PATHS: Final = (
+    ACQUIRE_PATH,
+    *(wire.API_PREFIX + path for path in SESSION_AND_HOLD_PATHS),
+)
+FAST_PATH_REQUEST_LINES: Final = tuple(
+    f"POST {path} HTTP/1.1\r\n".encode() for path in _ELIGIBLE_URL_PATHS
+)
 """HTTP request lines of the requests that may take the fast path."""
 
 SUPPORTED_FIELDS: Final = frozenset(
@@ -68,7 +73,7 @@ CLIENT_CLOSED_STATUS: Final = 499
 """Status recorded in metrics when the client disconnects before the response; never sent."""
 
 
-class InProgress:
+class InFlightCounter:
     """The number of HTTP requests in progress on a node, and the maximum allowed."""
 
     def __init__(self, count_max: int) -> None:
@@ -76,7 +81,7 @@ class InProgress:
         self.count_max = count_max
 
 
-class Answering(Protocol):
+class ResponseSender(Protocol):
     """The connection on which a fast-path request sends its response."""
 
     transport: asyncio.Transport | None
@@ -85,7 +90,7 @@ class Answering(Protocol):
         """Send the encoded response that completes the current request."""
 
 
-class _Kind(NamedTuple):
+class _FastPathRoute(NamedTuple):
     path: str
     name: str
     """The method and path under which the route is listed in `ROUTE_ACCESS_RULES`."""
@@ -95,7 +100,7 @@ class _Kind(NamedTuple):
     """Name and default value of each body field outside `SUPPORTED_FIELDS`."""
 
 
-def _build_route(path: str) -> _Kind:
+def _build_route(path: str) -> _FastPathRoute:
     """Derive a route's decoder and fast-path guard from its request body type."""
     definition = CALLS[path]
     unsupported = tuple(
@@ -103,52 +108,54 @@ def _build_route(path: str) -> _Kind:
         for field in msgspec.structs.fields(definition.body)
         if field.name not in SUPPORTED_FIELDS
     )
-    return _Kind(path, f"POST {path}", definition, Decoder(definition.body).decode, unsupported)
+    return _FastPathRoute(
+        path, f"POST {path}", definition, Decoder(definition.body).decode, unsupported
+    )
 
 
-_Told = tuple[str, int, bytes]
+_RequestResult = tuple[str, int, bytes]
 """A finished request's outcome label for metrics, HTTP status and encoded response."""
 
 
-class _Patience(msgspec.Struct):
+class _AcquireWaitTime(msgspec.Struct):
     """The `wait_ms` field of a rejected acquire request, which caps the suggested retry delay."""
 
     wait_ms: int | None = None
 
 
-_OVERLOADED: Final = Code.OVERLOADED.value
+_OVERLOADED_CODE: Final = Code.OVERLOADED.value
 _OVERLOADED_STATUS: Final = wire.HTTP_STATUS[Code.OVERLOADED]
-_patience_of_json = msgspec.json.Decoder(_Patience).decode
-_patience_of_msgpack = msgspec.msgpack.Decoder(_Patience).decode
+_decode_json_wait_time = msgspec.json.Decoder(_AcquireWaitTime).decode
+_decode_msgpack_wait_time = msgspec.msgpack.Decoder(_AcquireWaitTime).decode
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
-_RESPONSE: Final = (
+_RESPONSE_TEMPLATE: Final = (
     b"HTTP/1.1 %%b\r\n%%bContent-Length: %%d\r\nDate: %%b\r\nServer: %b\r\n\r\n%%b"
     % SERVER_SOFTWARE.encode()
 )
-_JSON: Final = b"Content-Type: application/json\r\nCache-Control: no-store\r\n"
-_MSGPACK: Final = b"Content-Type: application/msgpack\r\nCache-Control: no-store\r\n"
+_JSON_HEADERS: Final = b"Content-Type: application/json\r\nCache-Control: no-store\r\n"
+_MSGPACK_HEADERS: Final = b"Content-Type: application/msgpack\r\nCache-Control: no-store\r\n"
 _STATUS_LINES: Final = {each.value: f"{each.value} {each.phrase}".encode() for each in HTTPStatus}
-_REFUSAL: Final = msgspec.json.encode(
+_OVERLOADED_BODY_PREFIX: Final = msgspec.json.encode(
     Problem(Code.OVERLOADED, overloaded(0).detail, retry_after_ms=0).body()
 ).removesuffix(b"0}")
 
 
-class Direct:
+class HttpFastPath:
     """The selector and decoder of HTTP requests that can bypass aiohttp's handlers."""
 
     def __init__(
-        self, calls: Calls, access: Access | None, rates: Rates, in_progress: InProgress
+        self, context: Calls, access: Access | None, rates: Rates, in_flight: InFlightCounter
     ) -> None:
-        self.calls = calls
-        self.in_progress = in_progress
+        self.context = context
+        self.in_flight = in_flight
         self._access = access
         self._has_rates = bool(rates)
-        self._kinds = {path: _build_route(path) for path in _PATHS}
+        self._routes = {path: _build_route(path) for path in _ELIGIBLE_URL_PATHS}
 
-    def call_of(
-        self, message: object, body: StreamReader, connection: Answering
-    ) -> DirectCall | bytes | None:
+    def try_prepare_request(
+        self, message: object, body: StreamReader, connection: ResponseSender
+    ) -> FastPathRequest | bytes | None:
         """Prepare a parsed HTTP request for the fast path, if the request is eligible.
 
         `message` is the output of aiohttp's parser, which may be a parse error.
@@ -159,7 +166,7 @@ class Direct:
         transport = connection.transport
         if (
             not isinstance(message, RawRequestMessage)
-            or (kind := self._kinds.get(message.path)) is None
+            or (route := self._routes.get(message.path)) is None
             or message.method != hdrs.METH_POST
             or message.version != HttpVersion11
             or message.should_close
@@ -167,7 +174,7 @@ class Direct:
             or transport is None
             or not body.is_eof()
             or not body.total_bytes
-            or self.in_progress.count >= self.in_progress.count_max
+            or self.in_flight.count >= self.in_flight.count_max
         ):
             return None
         headers = message.headers
@@ -175,98 +182,102 @@ class Direct:
             return None
         identity = EVERYBODY
         if self._access is not None:
-            written = headers.getall(hdrs.AUTHORIZATION, [])
-            found = find(self._access, written, transport.get_extra_info("peercert"))
+            authorization = headers.getall(hdrs.AUTHORIZATION, [])
+            found = find(self._access, authorization, transport.get_extra_info("peercert"))
             if found is None:
                 return None
             identity = found
         chunks = body._buffer  # `read_nowait` would consume the general path's body
-        if len(chunks) != 1 or len(chunks[0]) > self.calls.limits.body_bytes_max:
+        if len(chunks) != 1 or len(chunks[0]) > self.context.limits.body_bytes_max:
             return None
-        node = self.calls.node
+        node = self.context.node
         try:
-            is_msgpack = media.body_is_msgpack(headers.get(hdrs.CONTENT_TYPE))
-            if kind.path == ACQUIRE and node.is_full:
+            is_msgpack = media.is_msgpack_content_type(headers.get(hdrs.CONTENT_TYPE))
+            if route.path == ACQUIRE_PATH and node.is_full:
                 after_ms = node.turn_away(identity.name or "")
                 if after_ms is not None:
-                    return self._turned_away(after_ms, chunks[0], is_msgpack=is_msgpack)
-            decoded = kind.decode(chunks[0], msgpack=is_msgpack)
-            for name, default in kind.unsupported_defaults:
+                    return self._reject_as_overloaded(after_ms, chunks[0], is_msgpack=is_msgpack)
+            decoded = route.decode(chunks[0], msgpack=is_msgpack)
+            for name, default in route.unsupported_defaults:
                 if getattr(decoded, name) != default:
                     return None
-            operation = kind.definition.operation(
-                decoded, self.calls.new_session, self.calls.machine_limits
+            operation = route.definition.operation(
+                decoded, self.context.new_session, self.context.machine_limits
             )
             keys = operation.keys if type(operation) is Acquire else None
             if keys is not None and self._has_rates:
                 return None
             if identity is not EVERYBODY:
-                authorize(identity, kind.name, keys)
+                authorize(identity, route.name, keys)
         except Problem:
             return None  # the general path reports the same error
         wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
-        return DirectCall(self, connection, kind, identity, operation, wants_msgpack=wants_msgpack)
+        return FastPathRequest(
+            self, connection, route, identity, operation, wants_msgpack=wants_msgpack
+        )
 
-    def _turned_away(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
+    def _reject_as_overloaded(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
         try:
-            wait_ms = (_patience_of_msgpack if is_msgpack else _patience_of_json)(data).wait_ms
+            wait_ms = (_decode_msgpack_wait_time if is_msgpack else _decode_json_wait_time)(
+                data
+            ).wait_ms
         except msgspec.MsgspecError:
             wait_ms = None  # an invalid body is reported once the node has capacity
         if wait_ms:
             after_ms = min(after_ms, wait_ms)
-        metrics = self.calls.metrics
-        metrics.count_rejected(_OVERLOADED)
-        metrics.observe_acquire(_OVERLOADED, 0.0)
-        metrics.observe_request(ACQUIRE, hdrs.METH_POST, _OVERLOADED_STATUS, 0.0)
-        return refusal(after_ms)
+        metrics = self.context.metrics
+        metrics.count_rejected(_OVERLOADED_CODE)
+        metrics.observe_acquire(_OVERLOADED_CODE, 0.0)
+        metrics.observe_request(ACQUIRE_PATH, hdrs.METH_POST, _OVERLOADED_STATUS, 0.0)
+        return encode_overloaded_response(after_ms)
 
 
-class DirectCall(Submission):
+class FastPathRequest(Submission):
     """An HTTP request on the fast path, pending until the node delivers an outcome or the client disconnects."""
 
     __slots__ = (
-        "_began",
+        "_client_operation",
         "_connection",
-        "_direct",
+        "_fast_path",
         "_identity",
-        "_kind",
         "_outcome",
-        "_own",
+        "_route",
+        "_started_at",
         "_wants_msgpack",
         "is_answered",
     )
 
     def __init__(
         self,
-        direct: Direct,
-        connection: Answering,
-        kind: _Kind,
+        fast_path: HttpFastPath,
+        connection: ResponseSender,
+        route: _FastPathRoute,
         identity: Identity,
         operation: Operation,
         *,
         wants_msgpack: bool,
     ) -> None:
-        super().__init__(owned(identity, operation))
+        super().__init__(scope_to_identity(identity, operation))
         self.is_answered = False
-        self._own = operation
-        self._direct = direct
+        self._client_operation = operation
+        self._fast_path = fast_path
         self._connection = connection
-        self._kind = kind
+        self._route = route
         self._identity = identity
         self._wants_msgpack = wants_msgpack
         self._outcome: Outcome | Unknown | None = None
-        self._began = direct.calls.metrics.now()
+        self._started_at = fast_path.context.metrics.now()
 
-    def begin(self) -> None:
+    def submit(self) -> None:
         """Submit the request's operation to the node."""
-        self._direct.in_progress.count += 1
+        self._fast_path.in_flight.count += 1
         try:
-            self._direct.calls.node.submit_all((self,), self._identity.name or "")
+            self._fast_path.context.node.submit_all((self,), self._identity.name or "")
         except Exception as error:
             if self.is_answered:
                 raise
             self.is_answered = True
-            self._end(*self._failed(error))
+            self._finish_request(*self._report_internal_error(error))
 
     @property
     def taken(self) -> Outcome | Unknown | None:
@@ -281,67 +292,76 @@ class DirectCall(Submission):
         if connection.transport is None or connection.transport.is_closing():
             return  # `on_disconnect` follows and releases any grant
         try:
-            told = self._told(outcome)
+            result = self._encode_outcome(outcome)
         except Exception as error:  # noqa: BLE001 - a bug must fail only this request
-            told = self._failed(error)
-        self._end(*told)
+            result = self._report_internal_error(error)
+        self._finish_request(*result)
 
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         """Abandon the request because the client has disconnected."""
         self.is_answered = True
-        self._count("cancelled", CLIENT_CLOSED_STATUS)
-        self._direct.calls.node.abandon(self)
+        self._record_completion("cancelled", CLIENT_CLOSED_STATUS)
+        self._fast_path.context.node.abandon(self)
 
-    def _told(self, outcome: Outcome | Unknown) -> _Told:
-        definition = self._kind.definition
+    def _encode_outcome(self, outcome: Outcome | Unknown) -> _RequestResult:
+        definition = self._route.definition
         if not isinstance(outcome, definition.success):
-            return self._refused(self._direct.calls.problem_of(self._identity, outcome))
+            return self._encode_error_response(
+                self._fast_path.context.problem_of(self._identity, outcome)
+            )
         if self._identity is not EVERYBODY:
-            outcome = shown(self._identity, self._own, outcome)
+            outcome = restore_client_session_id(self._identity, self._client_operation, outcome)
         body, status = definition.answer(outcome), definition.status
         if self._wants_msgpack:
-            return "granted", status, sent(status, _MSGPACK, _encode_msgpack(body))
-        return "granted", status, sent(status, _JSON, _encode_json(body))
+            return (
+                "granted",
+                status,
+                encode_http_response(status, _MSGPACK_HEADERS, _encode_msgpack(body)),
+            )
+        return "granted", status, encode_http_response(status, _JSON_HEADERS, _encode_json(body))
 
-    def _refused(self, problem: Problem) -> _Told:
+    def _encode_error_response(self, problem: Problem) -> _RequestResult:
         code, status = problem.code.value, problem.status
-        self._direct.calls.metrics.count_rejected(code, problem.limit)
+        self._fast_path.context.metrics.count_rejected(code, problem.limit)
         lines = [
-            f"{name}: {value}\r\n" for name, value in problem_responses.headers_of(problem).items()
+            f"{name}: {value}\r\n"
+            for name, value in problem_responses.build_error_headers(problem).items()
         ]
         return (
             code,
             status,
-            sent(status, "".join(lines).encode(), problem_responses.body_of(problem)),
+            encode_http_response(
+                status, "".join(lines).encode(), problem_responses.encode_error_body(problem)
+            ),
         )
 
-    def _failed(self, error: Exception) -> _Told:
-        problem_responses.log_fault(error, route=self._kind.path, method=hdrs.METH_POST)
-        return self._refused(problem_responses.internal())
+    def _report_internal_error(self, error: Exception) -> _RequestResult:
+        problem_responses.log_internal_error(error, route=self._route.path, method=hdrs.METH_POST)
+        return self._encode_error_response(problem_responses.build_internal_error())
 
-    def _end(self, outcome: str, status: int, response: bytes) -> None:
-        self._count(outcome, status)
+    def _finish_request(self, outcome: str, status: int, response: bytes) -> None:
+        self._record_completion(outcome, status)
         self._connection.send_response(response)
 
-    def _count(self, outcome: str, status: int) -> None:
-        self._direct.in_progress.count -= 1
-        metrics, path = self._direct.calls.metrics, self._kind.path
-        seconds = metrics.now() - self._began
-        if path == ACQUIRE:
+    def _record_completion(self, outcome: str, status: int) -> None:
+        self._fast_path.in_flight.count -= 1
+        metrics, path = self._fast_path.context.metrics, self._route.path
+        seconds = metrics.now() - self._started_at
+        if path == ACQUIRE_PATH:
             metrics.observe_acquire(outcome, seconds)
         metrics.observe_request(path, hdrs.METH_POST, status, seconds)
 
 
-def sent(status: int, headers: bytes, body: bytes) -> bytes:
+def encode_http_response(status: int, headers: bytes, body: bytes) -> bytes:
     """Encode an HTTP/1.1 response, adding Content-Length, Date and Server to `headers`."""
     date = rfc822_formatted_time().encode()
     length = len(body)
-    return _RESPONSE % (_STATUS_LINES[status], headers, length, date, body)
+    return _RESPONSE_TEMPLATE % (_STATUS_LINES[status], headers, length, date, body)
 
 
-def refusal(retry_after_ms: int) -> bytes:
+def encode_overloaded_response(retry_after_ms: int) -> bytes:
     """Encode the 503 response of an overloaded node from a precomputed template."""
-    problem = b"%b%d}" % (_REFUSAL, retry_after_ms)
+    problem = b"%b%d}" % (_OVERLOADED_BODY_PREFIX, retry_after_ms)
     return (
         b"HTTP/1.1 503 Service Unavailable\r\n"
         b"Content-Type: application/problem+json\r\n"

@@ -1,4 +1,4 @@
-// Durations, numbers and people in words.
+// Formatting of durations, numbers, times and owner names.
 const number = new Intl.NumberFormat("en");
 const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
@@ -6,7 +6,7 @@ const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" })
 export const count = (value) => number.format(value);
 
 // "1 lock", "2 locks"
-export const counted = (value, noun, nouns = `${noun}s`) => `${count(value)} ${value === 1 ? noun : nouns}`;
+export const pluralize = (value, noun, nouns = `${noun}s`) => `${count(value)} ${value === 1 ? noun : nouns}`;
 
 // "0.4 s", "12 s", "4 min 5 s", "3 h 12 min", "2 d 3 h"
 export function duration(ms) {
@@ -26,15 +26,15 @@ function joined(seconds, large, largeUnit, small, smallUnit) {
   return rest === 0 ? first : `${first} ${rest} ${smallUnit}`;
 }
 
-// By the clock of this browser; with the day if it is not today.
-export function moment(unixMs) {
+// Format a time in the browser's time zone, adding the date unless it is today.
+export function formatTime(unixMs) {
   const then = new Date(unixMs);
   const time = clock.format(then);
   return then.toDateString() === new Date().toDateString() ? time : `${day.format(then)} ${time}`;
 }
 
-// Who somebody is, as far as they have said.
-export const who = (somebody) => somebody.owner || `session ${somebody.session_ref}`;
+// Return the owner's name, or the session reference if there is none.
+export const formatOwner = (client) => client.owner || `session ${client.session_ref}`;
 
 export const list = (names) =>
   names.length < 2 ? names.join("") : `${names.slice(0, -1).join(", ")} and ${names.at(-1)}`;

@@ -1,0 +1,50 @@
+// UI components shared by several screens.
+import { a, code, div, p, pre, section, span, h2 } from "./elements.js";
+import { assessLease } from "./leases.js";
+import { buildHash } from "./routes.js";
+import { duration, formatOwner } from "./format.js";
+
+// A status label. `tone` is good, wait, bad or quiet; each has its own shape for colour-blind users.
+export const badge = (tone, ...words) => span({ class: `badge ${tone}` }, span({ class: "mark", "aria-hidden": "true" }), ...words);
+
+// A lock key that wraps anywhere and cannot change the direction of the surrounding text.
+export const key = (name) => code({ class: "key", dir: "auto" }, name);
+export const lockLink = (name, more = {}) => a({ href: buildHash("lock", name), ...more }, key(name));
+
+export const sessionLink = (client) =>
+  a({ href: buildHash("session", client.session_ref), class: "person", dir: "auto" }, formatOwner(client));
+
+// The name of the task or thread that holds or waits.
+export const task = (context) => (context ? span({ class: "faint", dir: "auto" }, context) : null);
+
+// A badge for the holder's liveness, which is unknown if the data is stale.
+export function leaseBadge(holder, passed, isStale) {
+  if (isStale) return badge("quiet", "unknown");
+  const { state, silent } = assessLease(holder, passed);
+  if (state === "ended") return badge("bad", "lease has ended");
+  if (state === "late") return badge("wait", `silent for ${duration(silent)}`);
+  if (state === "unheard") return badge("quiet", `renewed ${duration(silent)} ago`);
+  return badge("good", "alive");
+}
+
+// A section with a heading.
+export const titledSection = (heading, ...content) => section({ class: "part" }, h2(heading), ...content);
+
+// How long a rejected late write is highlighted.
+const RECENT_MS = 600_000;
+export const isRecent = (late) => Date.now() - late.wall_ms < RECENT_MS;
+
+// The placeholder for an empty list.
+export const empty = (...words) => p({ class: "empty" }, ...words);
+
+// Client-supplied text, such as a checkpoint or a result.
+export const clientText = (words) => pre({ class: "theirs", dir: "auto", tabindex: 0 }, words);
+
+export const notice = (tone, ...content) => div({ class: `notice ${tone}` }, ...content);
+
+// A notice that explains a failed request.
+export function errorNotice(problem) {
+  if (problem.code === "forbidden")
+    return notice("wait", p("Permission denied. Check your identity's rights under access in cluster.yml."));
+  return notice("bad", p(`${problem.message}.`.replace(/\.\.$/, ".")));
+}

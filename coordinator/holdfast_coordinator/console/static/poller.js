@@ -1,0 +1,65 @@
+import { ApiError, NoResponseError } from "./api.js";
+
+const NODE_LOAD_SHARE_MAX = 1 / 40; // maximum share of a node's time spent on one poller
+const EVERY_MS_MAX = 15_000;
+const RETRY_MS = 1000; // retrying an unresponsive node adds no load
+const IDLE_AFTER_MS = 60_000; // time without user input after which the page is idle
+const IDLE_SLOWDOWN = 3; // an idle page polls this many times less often
+
+let lastInputAt = performance.now();
+for (const sign of ["pointermove", "pointerdown", "keydown", "scroll", "visibilitychange"])
+  addEventListener(sign, () => (lastInputAt = performance.now()), { passive: true, capture: true });
+
+// Polls the node, one request at a time, while the page is visible.
+export class Poller {
+  // `load(previous)` fetches the new value; `onUpdate()` is called after each attempt.
+  // `everyMsMax` caps the backoff when the node responds slowly.
+  constructor(load, everyMs, onUpdate, everyMsMax = EVERY_MS_MAX) {
+    Object.assign(this, { load, everyMs, everyMsMax, onUpdate, value: null, at: 0, problem: null, silentFrom: Infinity, timer: 0, isStopped: false });
+    this.wake = () => document.hidden || this.poll();
+    document.addEventListener("visibilitychange", this.wake);
+    this.poll();
+  }
+
+  // Milliseconds since the current value was requested.
+  get age() {
+    return performance.now() - this.at;
+  }
+
+  // Milliseconds for which the node has been unresponsive; negative while it responds.
+  get silentMs() {
+    return performance.now() - this.silentFrom;
+  }
+
+  async poll() {
+    clearTimeout(this.timer);
+    if (this.isLoading || this.isStopped) return;
+    this.isLoading = true;
+    const requestedAt = performance.now();
+    try {
+      const value = await this.load(this.value);
+      Object.assign(this, { value, at: requestedAt, problem: null, silentFrom: Infinity });
+    } catch (problem) {
+      this.problem = problem;
+      this.silentFrom = problem instanceof NoResponseError ? Math.min(this.silentFrom, requestedAt) : Infinity;
+      if (!(problem instanceof ApiError || problem instanceof NoResponseError)) reportError(problem);
+    }
+    this.isLoading = false;
+    if (this.isStopped) return;
+    this.onUpdate();
+    if (!document.hidden) this.timer = setTimeout(() => this.poll(), this.pause(performance.now() - requestedAt));
+  }
+
+  // Return the delay before the next poll, given the duration of the last request.
+  pause(tookMs) {
+    if (this.problem instanceof NoResponseError) return RETRY_MS;
+    const isIdle = performance.now() - lastInputAt > IDLE_AFTER_MS;
+    return Math.max(isIdle ? IDLE_SLOWDOWN * this.everyMs : this.everyMs, Math.min(this.everyMsMax, tookMs / NODE_LOAD_SHARE_MAX));
+  }
+
+  stop() {
+    this.isStopped = true;
+    clearTimeout(this.timer);
+    document.removeEventListener("visibilitychange", this.wake);
+  }
+}
