@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Limits
 from holdfast_coordinator.http.server import connections
-from holdfast_coordinator.http.stream import frames as stream_frames
+from holdfast_coordinator.http.stream import frames
 
 from .access import EVERYTHING, access_of, bearer, grant, identity
 from .openapi import validator
@@ -65,10 +65,10 @@ class Worker:
         fields["call"] = next(self._numbers)
         if kind == numbers.ACQUIRE:
             keys = fields["keys"]
-            plain = stream_frames.AcquireEntry(0, SESSION, 0, keys if keys[1:] else keys[0])
+            plain = frames.AcquireEntry(0, SESSION, 0, keys if keys[1:] else keys[0])
             fields = msgspec.structs.asdict(plain) | fields
         answered, _, *rest = await self.peer.ask(
-            kind, *map(fields.get, stream_frames.ENTRY_FIELD_NAMES[kind])
+            kind, *map(fields.get, frames.ENTRY_FIELD_NAMES[kind])
         )
         if answered == numbers.REFUSED:
             return rest[1]

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.protocol import bodies
 from holdfast.protocol.problems import Problem
-from holdfast_coordinator.http.stream import frames as stream_frames
+from holdfast_coordinator.http.stream import frames
 
 BODY_STRUCTS = [
     each
@@ -59,18 +59,18 @@ def test_another_encoding_is_named(encoding: str, words: str) -> None:
         bodies.decode_acquire(body, msgpack=False)
 
 
-@pytest.mark.parametrize("entry", get_args(stream_frames.AnyEntry), ids=lambda each: each.__name__)
+@pytest.mark.parametrize("entry", get_args(frames.AnyEntry), ids=lambda each: each.__name__)
 def test_the_same_holds_for_an_entry_of_the_stream(entry: type[msgspec.Struct]) -> None:
     """Where a field is told by its place, null is the way to leave one out before another that is given."""
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)
     values = {"call": 7, "ttl_ms": 2000, "token": 1, "retain_ms": 1000, "request_id": 1, "count": 1}
     given = [kind, *(values.get(each.name, "x") for each in fields if each.required)]
     nulls = [None for each in fields if not each.required]
-    absent, null, wrong = stream_frames.decode_frame(
+    absent, null, wrong = frames.decode_frame(
         msgspec.msgpack.encode([given, given + nulls, [*given[:2], *(None for _ in given[2:]), {}]])
     )
     assert null == absent
-    assert isinstance(wrong, stream_frames.Wrong)
+    assert isinstance(wrong, frames.Wrong)
 
 
 def test_a_null_beside_a_fault_hides_nothing() -> None:

@@ -16,8 +16,7 @@ from holdfast.table.outcomes import Withdrawn
 from holdfast_coordinator.config import Rate
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-from holdfast_coordinator.http.stream import connection as stream_connection
-from holdfast_coordinator.http.stream import endpoint as stream
+from holdfast_coordinator.http.stream import connection, endpoint
 from holdfast_coordinator.node.types import Unknown
 
 if TYPE_CHECKING:
@@ -291,7 +290,7 @@ async def test_a_lost_lease_is_pushed(caller, peer, node):
 
 async def test_a_session_that_was_closed_makes_room_for_another(peer, node, monkeypatch):
     """A client may have many, one after the other."""
-    monkeypatch.setattr(stream_connection, "TRACKED_SESSIONS_MAX", 1)
+    monkeypatch.setattr(connection, "TRACKED_SESSIONS_MAX", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(numbers.CLOSE, 2, SESSION)
     await peer.ask(numbers.OPEN, 3, OTHER, 10_000)
@@ -375,7 +374,7 @@ async def test_a_watch_that_ends_while_nothing_is_taken_ends_nothing_else(
 
     protocols: list[Any] = []
 
-    class Observed(stream_connection.StreamConnection):
+    class Observed(connection.StreamConnection):
         async def run(self) -> None:
             protocols.append(self._request.protocol)
             await super().run()
@@ -384,8 +383,8 @@ async def test_a_watch_that_ends_while_nothing_is_taken_ends_nothing_else(
             waiting.put_nowait(self)
             return await super()._wait_for_drain()
 
-    monkeypatch.setattr(stream, "StreamConnection", Observed)
-    monkeypatch.setattr(stream_connection, "SEND_BUFFER_HIGH_WATER_BYTES", 0)
+    monkeypatch.setattr(endpoint, "StreamConnection", Observed)
+    monkeypatch.setattr(connection, "SEND_BUFFER_HIGH_WATER_BYTES", 0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         for call in (7, 8):
@@ -492,7 +491,7 @@ async def test_watches_are_few_and_end_with_their_connection(caller, peer, node)
 
 async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypatch):
     """A connection breaks while an acquire waits; asked for again on another one, under the same request id, it has its place."""
-    monkeypatch.setattr(stream_connection, "RECONNECT_GRACE_SECONDS", 50.0)
+    monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 50.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     async with connected(caller) as first:
@@ -510,7 +509,7 @@ async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypa
 
 async def test_who_does_not_come_back_is_withdrawn(caller, peer, node, monkeypatch):
     """After a while that is short beside a lease, so that nobody is granted to a dead client for long."""
-    monkeypatch.setattr(stream_connection, "RECONNECT_GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 0.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     async with connected(caller) as other:

@@ -11,8 +11,7 @@ import msgpack
 
 from holdfast.protocol import stream_wire as numbers
 from holdfast.wire import Code
-from holdfast_coordinator.http.stream import connection as stream_connection
-from holdfast_coordinator.http.stream import endpoint as stream
+from holdfast_coordinator.http.stream import connection, endpoint
 from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
@@ -82,11 +81,11 @@ KINDS = {
 
 def test_the_bounds_of_the_page_are_those_of_the_node():
     """Numbers in prose grow old."""
-    assert f"for {stream_connection.RECONNECT_GRACE_SECONDS:g} s after" in PROSE
-    assert f"{stream_connection.SEND_BUFFER_HIGH_WATER_BYTES // 1024} KiB are unread" in PROSE
-    assert f"if {stream_connection.SEND_BUFFER_MAX_BYTES // 1024**2} MiB have gathered" in PROSE
-    assert f"silent for {stream.IDLE_PING_SECONDS:g} s" in PROSE
-    assert f"first {stream_connection.TRACKED_SESSIONS_MAX:,} sessions" in PROSE
+    assert f"for {connection.RECONNECT_GRACE_SECONDS:g} s after" in PROSE
+    assert f"{connection.SEND_BUFFER_HIGH_WATER_BYTES // 1024} KiB are unread" in PROSE
+    assert f"if {connection.SEND_BUFFER_MAX_BYTES // 1024**2} MiB have gathered" in PROSE
+    assert f"silent for {endpoint.IDLE_PING_SECONDS:g} s" in PROSE
+    assert f"first {connection.TRACKED_SESSIONS_MAX:,} sessions" in PROSE
     codes = (numbers.CLOSE_GOING_AWAY, numbers.CLOSE_PROTOCOL, numbers.CLOSE_TOO_BIG)
     assert all(f"\n| {code} | " in PAGE for code in codes)
     assert {Code.OVERLOADED.value, Code.NO_LEADER.value} <= set(re.findall(r"`(\w+)`", PAGE))

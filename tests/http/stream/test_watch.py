@@ -13,7 +13,7 @@ from holdfast.connection.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Acquire, Machine, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-from holdfast_coordinator.http.stream import frames as stream_frames
+from holdfast_coordinator.http.stream import frames
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -185,14 +185,14 @@ async def test_more_watches_than_a_connection_takes_are_requests_of_their_own(ca
 
 async def test_an_older_node_is_watched_by_a_request(caller, node, monkeypatch):
     """It would not say how far it has looked, and a quiet watch could not go on elsewhere."""
-    hello = stream_frames.build_greeting
+    hello = frames.build_greeting
 
     def older(*of: Any) -> list[Any]:
         kind, call, told = hello(*of)
         del told["heartbeat_ms"]
         return [kind, call, told]
 
-    monkeypatch.setattr(stream_frames, "build_greeting", older)
+    monkeypatch.setattr(frames, "build_greeting", older)
     async with holdfast.connect(caller.url) as hf:
         async with hf.watch() as watch, hf.lock("k"):
             assert await take(watch, 1) == [1]

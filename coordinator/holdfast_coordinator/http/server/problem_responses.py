@@ -116,6 +116,5 @@ def build_internal_error() -> Problem:
 
 def log_internal_error(error: BaseException | None, **where: Any) -> None:
     """Log the type and traceback of an unexpected exception, omitting its message, which may quote request data."""
-
     lines = traceback.format_tb(error.__traceback__) if error is not None else []
     _log.error("request_failed", error=type(error).__name__, traceback="".join(lines), **where)

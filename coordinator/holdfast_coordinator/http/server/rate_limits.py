@@ -71,7 +71,7 @@ def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
 
 
 def assign_tenant_labels(quotas: Iterable[Quota], rates: Iterable[Rate]) -> dict[str, str]:
-    """Number the tenants from 1, for metric labels that reveal neither key prefixes nor owners."""
+    """Assign each tenant a number as its metric label, to hide key prefixes and owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
 
