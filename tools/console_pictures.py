@@ -80,7 +80,7 @@ async def opened(browser: Browser, url: str, size: tuple[int, int], scheme: str)
 
 async def show(page: Page, screen: str) -> None:
     await page.evaluate("where => { location.hash = where }", SCREENS[screen])
-    await page.get_by_text("Asking…").wait_for(state="hidden")
+    await page.get_by_text("Loading…").wait_for(state="hidden")
     await page.wait_for_timeout(300)
 
 
