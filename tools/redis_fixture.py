@@ -21,10 +21,10 @@ from typing import Any, Final
 import redis
 
 from holdfast import wire
-from holdfast.connection.http import Request
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.base import StoreTransport
 from holdfast.stores.redis.store import RedisStore
+from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.servers.redis import RedisServer
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "redis"
@@ -39,8 +39,7 @@ async def written(url: str) -> dict[str, Any]:
     told: dict[str, Any] = {}
 
     async def ask(path: str, note: str = "", **body: Any) -> dict[str, Any]:
-        request = Request("POST", wire.API_PREFIX + path, body)
-        answer = await transport.attempt("redis", request, seconds=60.0)
+        answer = await raw_call(transport, "redis", path, body, 60.0)
         if note:
             told[note] = dict(answer.body)
         return dict(answer.body)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
-from holdfast.connection.http import Answer
+from holdfast.connection.attempts import Answer
 from holdfast.connection.requester import SESSION_GONE_CODES, refusal
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
 from holdfast.keys import named, why_no_key
@@ -182,10 +182,10 @@ def _bound(options: LockOptions, now: float) -> Bound:
 
 def _is_final(answer: Answer) -> bool:
     """Whether the response decides the acquire. If not, its session or its hold has already ended, and a new session asks again."""
-    code = answer.body.get("code")
+    code = answer.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
 
 
 def _is_timeout(answer: Answer) -> bool:
     """Whether the cluster ended the wait."""
-    return answer.body.get("code") == wire.Code.WAIT_TIMEOUT
+    return answer.code == wire.Code.WAIT_TIMEOUT

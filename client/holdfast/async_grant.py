@@ -19,12 +19,12 @@ from holdfast.connection.requester import refusal
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
 from holdfast.keys import keys_of, named
-from holdfast.sessions import session_requests
+from holdfast.protocol import bodies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.connection.http import Answer
+    from holdfast.connection.attempts import Answer
     from holdfast.sessions.session import Session
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -35,10 +35,8 @@ async def checkpoint(grant: Grant, value: str) -> None:
     check_text("a checkpoint", value)
     grant._notes += 1
     session = _session_holding(grant)
-    answer = await session.ask(
-        session_requests.checkpoint(session.id, grant.token, value, grant._notes)
-    )
-    if answer.status >= 400:
+    answer = await session.ask(bodies.CheckpointBody(session.id, grant.token, value, grant._notes))
+    if answer.code is not None:
         await _raise_refusal(session, grant, answer)
 
 
@@ -98,7 +96,7 @@ async def _raise_refusal(session: Session, grant: Grant, answer: Answer) -> NoRe
 
 
 def _lose_if_over(session: Session, grant: Grant, answer: Answer) -> None:
-    if answer.body.get("code") != wire.Code.NOT_HELD:
+    if answer.code != wire.Code.NOT_HELD:
         return
     ended = str(answer.body.get("ended") or "over")
     if ended == "forced":

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast.acquiring import Acquirer
 from holdfast.async_grant import new_grant
 from holdfast.cluster_calls import ClusterCalls
-from holdfast.connection.http import Encoding, Endpoints, HttpTransport, LateTransport, Steering
+from holdfast.connection.attempts import LateTransport, Steering
+from holdfast.connection.http import Encoding, Endpoints, HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.decorator import OnHeld, P, R, function_name, locked_async, report_doubt, wait_of
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from holdfast.async_grant import AsyncGrant, SharedGrant
-    from holdfast.connection.http import Transport
+    from holdfast.connection.attempts import Transport
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
     from holdfast.sessions.session import Session

@@ -9,13 +9,18 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+
 from holdfast import wire
 from holdfast.async_grant import check_retain, check_text
-from holdfast.connection.http import Endpoints, NoAnswer, NotSent, Request
+from holdfast.connection.attempts import NoAnswer, NotSent
+from holdfast.connection.http import Endpoints
 from holdfast.connection.requester import ATTEMPT_SECONDS, refusal, unreachable
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
 from holdfast.export import export
 from holdfast.keys import check_key
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import NodeReportBody, Request, StatusBody
 from holdfast.results.closed import Forced, closed_page_of
 from holdfast.results.explanation import explanation_of
 from holdfast.results.locks import cluster_of, lock_of, page_of
@@ -27,8 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from datetime import datetime
 
-    from holdfast.connection.http import Answer
-    from holdfast.connection.requester import Conclusion, Requester
+    from holdfast.connection.attempts import Answer
+    from holdfast.connection.requester import Requester
     from holdfast.results.closed import ClosedBy, ClosedPage
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
@@ -54,12 +59,12 @@ class ClusterCalls:
 
     async def status(self) -> ClusterInfo:
         """The state of the cluster, from the first node that responds."""
-        return cluster_of(await self._read(Request("GET", f"{wire.API_PREFIX}/cluster")))
+        return cluster_of(await self._read(StatusBody()))
 
     async def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
         """The state of the cluster from each endpoint, or the error of that endpoint."""
         self._check_open()
-        return await self._ask_each("/cluster", lambda answer: cluster_of(answer.body))
+        return await self._ask_each(StatusBody(), lambda answer: cluster_of(answer.body))
 
     async def reports(self) -> dict[str, NodeReport | HoldfastError]:
         """For operators: the report of the node at each endpoint, or the error of that endpoint."""
@@ -68,20 +73,19 @@ class ClusterCalls:
         def report(answer: Answer) -> NodeReport:
             return report_of(answer.body, answer.sent_at, self._ports.clock.now())
 
-        return await self._ask_each("/cluster/node", report)
+        return await self._ask_each(NodeReportBody(), report)
 
     async def _ask_each(
-        self, path: str, understand: Callable[[Answer], Seen]
+        self, request: Request, understand: Callable[[Answer], Seen]
     ) -> dict[str, Seen | HoldfastError]:
         """Ask all endpoints at the same time. There is no failover from one to another."""
-        request = Request("GET", wire.API_PREFIX + path)
         seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
         transport = self._requester.transport
 
         async def ask(endpoint: str) -> Seen | HoldfastError:
             try:
                 answer = await transport.attempt(endpoint, request, seconds=seconds)
-                return understand(answer) if answer.status < 400 else refusal(answer)
+                return understand(answer) if answer.code is None else refusal(answer)
             except (NotSent, NoAnswer) as error:
                 if isinstance(error, NotSent) and not error.may_come:
                     return unreachable(error)
@@ -93,25 +97,19 @@ class ClusterCalls:
     async def read_lock(self, key: str) -> LockInfo:
         """The holders and waiters of `key`: a linearizable read."""
         check_key(key)
-        path = f"{wire.API_PREFIX}/locks/read"
-        return lock_of(await self._read(Request("POST", path, {"key": key})))
+        return lock_of(await self._read(bodies.ReadBody(key)))
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
     ) -> LockPage:
         """The locks that have a holder or a waiter, sorted by key, beginning after the key `after`."""
         check_key(prefix)
-        body: dict[str, Any] = {"prefix": prefix, "limit": limit}
-        if after is not None:
-            body["after"] = after
-        path = f"{wire.API_PREFIX}/locks/read"  # not the query: keys stay out of access logs
-        return page_of(await self._read(Request("POST", path, body)))
+        return page_of(await self._read(bodies.ReadBody(None, prefix, limit, after)))
 
     async def explain(self, key: str) -> Explanation:
         """The holders and waiters of `key`, which holder each waiter waits for, and how long grants of it have taken."""
         check_key(key)
-        request = Request("POST", f"{wire.API_PREFIX}/locks/explain", {"key": key})
-        return explanation_of(await self._read(request))
+        return explanation_of(await self._read(bodies.ExplainBody(key)))
 
     async def closures(
         self,
@@ -123,12 +121,7 @@ class ClusterCalls:
     ) -> ClosedPage:
         """The keys that are closed, so that they cannot be acquired, sorted by key. `by`: delay, in_doubt or done; None: all."""
         check_key(prefix)
-        body: dict[str, Any] = {"prefix": prefix, "limit": limit}
-        more = {"by": by, "after": after}
-        body |= {name: value for name, value in more.items() if value is not None}
-        return closed_page_of(
-            await self._read(Request("POST", f"{wire.API_PREFIX}/closed/read", body))
-        )
+        return closed_page_of(await self._read(bodies.ClosedReadBody(prefix, by, limit, after)))
 
     # -- history and events
 
@@ -158,10 +151,7 @@ class ClusterCalls:
         """One page of the retained events of `key`, oldest first. `since`, `until`: aware datetimes or Unix seconds, both
         inclusive. `after`: `next` of the previous page."""
         check_key(key)
-        bounds = {"from_ms": wall_ms(since), "to_ms": wall_ms(until)}
-        body: dict[str, Any] = {"key": key, "after": after, "limit": limit}
-        body |= {name: moment for name, moment in bounds.items() if moment is not None}
-        request = Request("POST", f"{wire.API_PREFIX}/history/read", body)
+        request = bodies.HistoryBody(key, wall_ms(since), wall_ms(until), after, limit)
         return history_page_of(await self._read(request))
 
     async def history(
@@ -202,32 +192,32 @@ class ClusterCalls:
         hold, and `UnknownOutcome`, also if only some holds could be ended: call it again.
         """
         check_key(key)
-        said = {"key": key, "reason": reason, "operator": operator}
+        request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force([token], said, Forced((), 0))
+            return await self._force([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused("not_held: nobody holds it", code="not_held", status=409)
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force(tokens[:1], said, Forced((), 0))
+            return await self._force(tokens[:1], request, Forced((), 0))
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
         while tokens:
-            ended = await self._force(tokens, said, ended)
+            ended = await self._force(tokens, request, ended)
             newest = newest or ended.floor
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
 
-    async def _force(self, tokens: list[int], said: dict[str, Any], before: Forced) -> Forced:
+    async def _force(self, tokens: list[int], request: Request, before: Forced) -> Forced:
         """End these holds, one call each. The result includes `before`, that of earlier calls."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None
         for each in tokens:
             try:
-                answer = (await self._act("force-release", {**said, "token": each})).answer
+                body = await self._act(msgspec.structs.replace(request, token=each))
             except HoldfastError as error:
                 if isinstance(error, Refused) and error.code == wire.Code.NOT_HELD:
                     not_held = error
@@ -235,8 +225,8 @@ class ClusterCalls:
                 if ended:  # some holds have ended, so this is not a plain refusal
                     raise UnknownOutcome(f"some were ended ({ended}), and then: {error}") from error
                 raise
-            ended += map(int, answer.body["released"])
-            floor = max(floor, int(answer.body["floor"]))
+            ended += map(int, body["released"])
+            floor = max(floor, int(body["floor"]))
         if not_held is not None and not ended:
             raise not_held
         return Forced(tuple(ended), floor)
@@ -265,36 +255,27 @@ class ClusterCalls:
             False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
         """
         check_key(key)
-        body = {"key": key, "token": token, "reason": reason, "operator": operator}
         if result is not None:
             check_text("a result", result)
-            body["result"] = result
-        if retain is not None:
-            body["retain_ms"] = check_retain(retain)
-        return bool((await self._act("resolve", body)).answer.body["resolved"])
+        retain_ms = None if retain is None else check_retain(retain)
+        request = bodies.ResolveBody(key, token, reason, operator, result, retain_ms)
+        return bool((await self._act(request))["resolved"])
 
     # -- requests
 
     async def _read(self, request: Request) -> Any:
-        self._check_open()
-        give_up_at = self._ports.clock.now() + self._settings.timeout
         try:
-            answer = (await self._requester.ask(request, give_up_at=give_up_at)).answer
+            return await self._act(request)
         except UnknownOutcome as error:  # a read has no effect, so its outcome cannot be unknown
             raise Unreachable(str(error)) from error
-        if answer.status >= 400:
+
+    async def _act(self, request: Request) -> Any:
+        self._check_open()
+        give_up_at = self._requester.clock.now() + self._settings.timeout
+        answer = (await self._requester.ask(request, give_up_at=give_up_at)).answer
+        if answer.code is not None:
             raise refusal(answer)
         return answer.body
-
-    async def _act(self, what: str, body: dict[str, Any]) -> Conclusion:
-        """A call that may be repeated. Raises the refusals, `Unreachable`, `UnknownOutcome`."""
-        self._check_open()
-        request = Request("POST", f"{wire.API_PREFIX}/locks/{what}", body)
-        give_up_at = self._requester.clock.now() + self._settings.timeout
-        conclusion = await self._requester.ask(request, give_up_at=give_up_at)
-        if conclusion.answer.status >= 400:
-            raise refusal(conclusion.answer)
-        return conclusion
 
     def _source(self) -> Source:
         endpoints = Endpoints(self._settings.endpoints, self._ports.draw)

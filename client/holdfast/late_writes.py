@@ -12,9 +12,11 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.connection.http import NoAnswer, NotSent, Request
+from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.requester import refusal
 from holdfast.errors import HoldfastError
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import Request
 
 if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
@@ -63,8 +65,7 @@ class LateWrites:
     async def _report(self, stale: Stale) -> None:
         name = f"{stale.fence} {stale.key}"
         self._under_way.add(name)
-        body = {"key": stale.key, "fence": stale.fence, "highest": stale.highest}
-        request = Request("POST", f"{wire.API_PREFIX}/locks/late-write", body)
+        request = bodies.LateWriteBody(stale.key, stale.fence, stale.highest)
         try:
             endpoints = self._requester.endpoints.all
             await asyncio.gather(*(self._send(endpoint, request) for endpoint in endpoints))
@@ -79,7 +80,7 @@ class LateWrites:
         except (NotSent, NoAnswer, HoldfastError) as error:
             log.debug("%s was not told of a refused late write: %s", endpoint, error)
             return
-        if answer.status == 404:  # an earlier version, or a store that is no cluster
+        if answer.code == wire.Code.NOT_FOUND:  # an earlier version, or a store that is no cluster
             log.debug("%s does not know of late writes", endpoint)
-        elif answer.status >= 400:
+        elif answer.code is not None:
             log.warning("a refused late write was not reported: %s", refusal(answer))

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypedDict, Typ
 
 from holdfast import wire
 from holdfast.grant import NO_HOOKS, Hooks
+from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_note
 from holdfast.runtime.values import value
@@ -121,16 +122,6 @@ class LockOptions:
         return body
 
     @property
-    def has_plain_terms(self) -> bool:
-        """Whether `body` is empty: an exclusive lock with no further terms."""
-        return (
-            self.mode == "exclusive"
-            and self.on_unclean == "grant"
-            and not self.require_clean
-            and self.limit is None
-        )
-
-    @property
     def wait_seconds(self) -> float:
         """Infinity for "as long as it takes"."""
         return math.inf if self.wait is None else self.wait
@@ -165,12 +156,9 @@ class AttemptOptions(LockOptions):
 
     def body(self) -> dict[str, Any]:
         """Return the fields of the request."""
-        return {"attempt": {"digest": self.digest, "recover": self.recover}}
-
-    @property
-    def has_plain_terms(self) -> bool:
-        """Return False: an attempt is a term of the hold."""
-        return False
+        body = LockOptions.body(self)
+        body["attempt"] = bodies.AttemptBody(self.digest, self.recover)
+        return body
 
 
 _NAMES: Final = tuple(each.name for each in fields(LockOptions))

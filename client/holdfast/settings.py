@@ -13,8 +13,9 @@ import secrets
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.connection.attempts import Transport
 from holdfast.connection.credentials import TlsFiles, files_of
-from holdfast.connection.http import Encoding, Transport, parse_endpoints
+from holdfast.connection.http import Encoding, parse_endpoints
 from holdfast.grant import Hooks
 from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import why_no_bearer

@@ -17,11 +17,9 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from holdfast.connection import retry
-from holdfast.connection.attempts import NoAnswer, NotSent
+from holdfast.connection.attempts import EventTransport, NoAnswer, NotSent
 from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable
 from holdfast.connection.retry import Failure
-from holdfast.connection.sse_feed import open_sse_feed
-from holdfast.connection.streams import Feeding, Streaming
 from holdfast.errors import (
     BadRequest,
     HoldfastError,
@@ -36,8 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
 
-    from holdfast.connection.http import Endpoints, Transport
-    from holdfast.connection.streams import Feed
+    from holdfast.connection.attempts import Feed, Transport
+    from holdfast.connection.http import Endpoints
     from holdfast.runtime.clock import Clock
 
 Event: TypeAlias = Record | Restarted
@@ -65,12 +63,12 @@ class Source:
     ) -> None:
         """`endpoints`: its own, because a watch may use another node than the locks. `has_answered`: whether any node ever did.
         If none ever did and none is reachable, the watch raises at once."""
-        if not isinstance(transport, Streaming):
+        if not isinstance(transport, EventTransport):
             raise NoEvents(
                 "this store keeps no events: a cluster and memory:// do (require='calls=all' refuses such a store when connecting)",
                 code="not_found",
             )
-        self.transport: Streaming = transport
+        self.transport: EventTransport = transport
         self.endpoints = endpoints
         self.clock = clock
         self.patience = patience
@@ -78,17 +76,6 @@ class Source:
         self._hopeless = 0  # attempts in a row after which the endpoint was not worth another one
         self._draw = draw
         self._policy = retry.Policy()
-
-    async def open_feed(self, endpoint: str, prefix: str, after: int | None) -> Feed:
-        """See `Feeding`, but always a feed."""
-        transport = self.transport
-        if isinstance(transport, Feeding):
-            feed = await transport.open_feed(endpoint, prefix, after, seconds=ATTEMPT_SECONDS)
-            if feed is not None:
-                return feed
-        return await open_sse_feed(
-            transport, self.clock, endpoint, prefix, after, seconds=ATTEMPT_SECONDS
-        )
 
     def failed(self, error: NotSent | NoAnswer) -> Unreachable:
         """What to tell of an attempt that failed, should it have been the last one."""
@@ -213,7 +200,9 @@ class Watch:
     async def _attempt(self, endpoint: str) -> HoldfastError | None:
         """Begin a feed, or say why not here; raises what would be the same everywhere."""
         try:
-            feed = await self._source.open_feed(endpoint, self._prefix, self._received)
+            feed = await self._source.transport.open_feed(
+                endpoint, self._prefix, self._received, seconds=ATTEMPT_SECONDS
+            )
         except (NotSent, NoAnswer) as failed:
             return self._source.failed(failed)
         except NoLongerKept as error:

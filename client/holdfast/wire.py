@@ -7,7 +7,7 @@ can depend on it.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
 API_PREFIX: Final = "/v1"
 HEALTH_PATH: Final = "/healthz"
@@ -47,6 +47,9 @@ REASON_FAILED: Final = "failed"
 """The `reason` of the event that records the release of a failed hold."""
 CONTEXT_DONE: Final = "done"
 """The `context` of the `resolved` event that marks a key as done."""
+
+ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
+"""How a hold ended, if its release does not mean that the work was finished."""
 
 
 class Code(StrEnum):

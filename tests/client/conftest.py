@@ -19,12 +19,12 @@ from aiohttp import web
 
 from holdfast import wire
 from holdfast.client import AsyncClient, Ports, Settings
-from holdfast.connection.http import Request
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.table import Acquire, Cancel, Granted, Limits, OpenSession, Release
 from holdfast.testing.clock import VirtualClock, VirtualTime
+from holdfast_jepsen.raw_calls import raw_call
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -276,8 +276,7 @@ class FakeCluster:
     async def _act(self, call: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if call == "cluster":
             return 200, CLUSTER
-        request = Request("POST", f"{wire.API_PREFIX}/{call}", body)
-        answer = await self._table.attempt("the table", request, seconds=math.inf)
+        answer = await raw_call(self._table, "the table", f"/{call}", body, math.inf)
         return answer.status, dict(answer.body)
 
 

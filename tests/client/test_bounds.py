@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.connection.http import Answer, NotSent
+from holdfast.connection.attempts import Answer, NotSent
 from holdfast.grant import ttl_for, usable_of
 from holdfast.sessions.lease import Bound, Lease
 

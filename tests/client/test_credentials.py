@@ -18,7 +18,9 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 from holdfast.connection import credentials
-from holdfast.connection.http import HttpTransport, NotSent, Request
+from holdfast.connection.attempts import NotSent
+from holdfast.connection.http import HttpTransport
+from holdfast.protocol.requests import StatusBody
 from holdfast.runtime.clock import BootClock
 
 TOKEN = "holdfast_the-token-of-a-test"  # noqa: S105
@@ -89,7 +91,7 @@ async def node(ca: trustme.CA) -> AsyncIterator[Callable[..., Any]]:
 async def ask(endpoint: str, shown: holdfast.Credentials) -> None:
     transport = HttpTransport(clock=BootClock(), **shown.keywords)
     try:
-        await transport.attempt(endpoint, Request("GET", "/v1/cluster"), seconds=10)
+        await transport.attempt(endpoint, StatusBody(), seconds=10)
     finally:
         await transport.aclose()
 

@@ -11,14 +11,22 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection import leader_endpoint as moves
-from holdfast.connection import requester, retry, stream_connection, stream_transport
-from holdfast.connection.attempts import NoAnswer, NotSent
-from holdfast.connection.http import Answer, Endpoints, HttpTransport, Request
-from holdfast.connection.requester import Requester
+from holdfast.connection import (
+    leader_endpoint,
+    requester,
+    retry,
+    stream_connection,
+    stream_transport,
+)
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent
+from holdfast.connection.http import Endpoints, HttpTransport, response_from_http
+from holdfast.connection.requester import Requester, error_status
 from holdfast.connection.stream_transport import StreamTransport
+from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.requests import Request
 from holdfast.runtime.clock import BootClock
+from holdfast_jepsen.raw_calls import build_request
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -44,17 +52,17 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def renewal(session: str = SESSION) -> Request:
-    return Request("POST", "/v1/sessions/renew", {"session": session})
+    return build_request("/v1/sessions/renew", {"session": session})
 
 
 def releasing(number: int) -> Request:
     """What is answered at once, in one word."""
-    return Request("POST", "/v1/locks/release", {"session": SESSION, "token": number})
+    return build_request("/v1/locks/release", {"session": SESSION, "token": number})
 
 
 def acquiring(number: int) -> Request:
     body = {"session": SESSION, "request_id": number, "key": f"k{number}", "wait_ms": 1_000}
-    return Request("POST", "/v1/locks/acquire", body)
+    return build_request("/v1/locks/acquire", body)
 
 
 @dataclass
@@ -143,7 +151,7 @@ async def test_what_tasks_ask_in_one_turn_of_the_loop_leaves_in_one_frame(serve,
     await transport.attempt(node.url, renewal(), seconds=50)
     asked = [transport.attempt(node.url, renewal(f"{SESSION}-{n}"), seconds=50) for n in range(20)]
     answers = await asyncio.gather(*asked)
-    assert {each.status for each in answers} == {200}
+    assert {each.code for each in answers} == {None}
     assert [len(frame) for frame in node.frames] == [1, 20]
     assert len(node.sockets) == 1
     assert node.plain == []
@@ -201,7 +209,7 @@ async def test_what_has_not_left_in_time_took_no_effect(serve, transport):
     assert isinstance(late.exception(), NotSent)
     node.heard.clear()
     await node.push([numbers.RELEASE, node.frames[0][0][1]])
-    assert (await first[0]).status == 200
+    assert (await first[0]).code is None
     assert [len(frame) for frame in node.frames] == [1, 1]
     first[1].cancel()
     await asyncio.gather(*first, return_exceptions=True)
@@ -217,7 +225,7 @@ async def test_what_cannot_be_packed_is_told_to_its_caller_alone(serve, transpor
         return_exceptions=True,
     )
     assert isinstance(bad, ValueError)
-    assert good.status == 200
+    assert good.code is None
     assert len(node.sockets) == 1
 
 
@@ -227,13 +235,13 @@ async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport,
     node = await serve(Node())
     await transport.attempt(node.url, renewal(), seconds=50)
     body = {"session": SESSION, "token": 1, "value": "x" * 65_536}
-    checkpoint = Request("POST", "/v1/locks/checkpoint", body)
+    checkpoint = build_request("/v1/locks/checkpoint", body)
     asked = [transport.attempt(node.url, releasing(n), seconds=50) for n in range(2)]
     asked.insert(int(behind), transport.attempt(node.url, checkpoint, seconds=50))
     answers = await asyncio.gather(*asked)
     refused = answers.pop(int(behind))
-    assert (refused.status, refused.body["code"]) == (413, "too_large")
-    assert [each.status for each in answers] == [200, 200]
+    assert (error_status(refused), refused.body["code"]) == (413, "too_large")
+    assert [each.code for each in answers] == [None, None]
     assert max(len(msgpack.packb(frame)) for frame in node.frames) < 1_000
     assert len(node.sockets) == 1
 
@@ -319,11 +327,11 @@ async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monk
     """An old node, or a proxy that lets no WebSocket through. It is tried again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
-        assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+        assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"] * 3
     node.refuses_with = 0
     transport._refused_until.clear()  # the minute is over
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.plain) == 3
     assert len(node.frames) == 1
 
@@ -334,7 +342,7 @@ async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monk
 async def test_a_node_that_speaks_another_stream_is_asked_by_plain_calls(serve, transport, hello):
     """A version that this client does not know, or something else altogether."""
     node = await serve(Node(hello=hello))
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"]
 
 
@@ -350,7 +358,7 @@ async def test_a_proxy_that_swallows_the_upgrade_delays_one_call(serve, transpor
     node = Node()
     node.stream = swallow
     await serve(node)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"]
     never.set()
 
@@ -358,10 +366,10 @@ async def test_a_proxy_that_swallows_the_upgrade_delays_one_call(serve, transpor
 async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport):
     """So that the node itself says what is wrong with it."""
     node = await serve(Node())
-    for body in ({"session": SESSION, "more": 1}, {}):
-        request = Request("POST", "/v1/sessions/renew", body)
+    implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
+    for request in (implicit, bodies.OpenBody(1_000)):
         await transport.attempt(node.url, request, seconds=50)
-    nameless = Request("POST", "/v1/locks/acquire", {"session": SESSION, "key": "k"})
+    nameless = build_request("/v1/locks/acquire", {"session": SESSION, "key": "k"})
     await transport.attempt(node.url, nameless, seconds=50)
     assert len(node.plain) == 3
     assert node.frames == []
@@ -385,7 +393,7 @@ async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport
     for outcome in await asyncio.gather(*asked, return_exceptions=True):
         assert isinstance(outcome, NoAnswer)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
@@ -399,19 +407,19 @@ async def test_a_connection_whose_tasks_are_cancelled_is_over(serve, transport, 
     with pytest.raises(NoAnswer, match="cancelled"):
         await asyncio.wait_for(asked, 50)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
 async def test_a_node_that_says_nothing_is_given_up(serve, transport):
     """A frozen node: the call has no answer in its time, and the connection is not used again."""
     node = await serve(Node())
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     node.answer = lambda entry: None
     with pytest.raises(NoAnswer, match="did not answer within"):
         await transport.attempt(node.url, renewal(), seconds=0.05)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
@@ -420,14 +428,14 @@ async def test_one_late_answer_does_not_end_a_connection_that_speaks(serve, tran
     node = await serve(
         Node(answer=lambda entry: None if entry[2].endswith("late") else [2, entry[1], 10_000, []])
     )
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     late = asyncio.ensure_future(
         transport.attempt(node.url, renewal(f"{SESSION}-late"), seconds=0.3)
     )
     while not late.done():
-        assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+        assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert isinstance(late.exception(), NoAnswer)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 1
 
 
@@ -447,7 +455,7 @@ async def test_waiting_acquires_never_stand_in_the_way_of_a_renewal(serve, trans
     ]
     node.heard.clear()
     await asyncio.wait_for(node.heard.wait(), 50)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     sent = [entry for frame in node.frames for entry in frame if entry[0] == numbers.ACQUIRE]
     assert [entry[3] for entry in sent] == [0, 1, 2], node.frames
     node.heard.clear()
@@ -613,7 +621,7 @@ async def test_the_credential_is_shown_at_the_handshake(serve):
 @pytest.fixture
 def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
     """Those that the transport may choose among; it moves at once."""
-    monkeypatch.setattr(moves, "MOVES_APART_SECONDS", 0.01)
+    monkeypatch.setattr(leader_endpoint, "MOVES_APART_SECONDS", 0.01)
 
     def steered(*urls: str) -> Endpoints:
         made = Endpoints(urls, lambda: 0.0)
@@ -631,7 +639,7 @@ async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
     await asyncio.wait_for(node.heard.wait(), 50)
     await node.push([numbers.LEADER, 0, "n2", leader.url])
     await until(lambda: chosen.current == leader.url)
-    assert (await transport.attempt(leader.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(leader.url, renewal(), seconds=50)).code is None
     assert not waiting.done()
     await node.push([numbers.ACQUIRE, node.frames[0][0][1], 7, 10_000, 7, 0, [None]])
     assert (await waiting).body["token"] == 7
@@ -642,7 +650,7 @@ async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
 
 async def test_what_is_held_is_made_known_to_the_leader_at_once(serve, monkeypatch):
     """A node pushes the loss of a lock only where its session was used. The next renewal would come in twenty minutes."""
-    monkeypatch.setattr(moves, "SPREAD_SECONDS", 0.0)
+    monkeypatch.setattr(leader_endpoint, "SPREAD_SECONDS", 0.0)
     renewed = asyncio.Event()
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -689,7 +697,7 @@ async def test_a_client_that_is_told_at_the_beginning_goes_too(serve, transport,
     hello = [[numbers.HELLO, 0, told], [numbers.LEADER, 0, "n2", leader.url]]
     node = await serve(Node(hello=hello))
     chosen = endpoints(node.url, leader.url)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     await until(lambda: chosen.current == leader.url)
     await until(lambda: node.sockets[0].closed)
 
@@ -759,7 +767,7 @@ async def test_a_client_stays_while_the_leader_takes_no_stream(
     await node.push([numbers.LEADER, 0, "n2", url])
     await until(lambda: len(asked) > 1)
     assert chosen.current == node.url
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).status == 200
+    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 1
 
 
@@ -771,7 +779,7 @@ async def test_nodes_that_point_at_each_other_move_a_client_seldom(clock):
     async def opened(endpoint: str) -> bool:
         return True
 
-    made = moves.Moves(clock, opened, left.append)
+    made = leader_endpoint.Moves(clock, opened, left.append)
     made.steer(chosen)
     for _ in range(300):
         made.heard(chosen.after(chosen.current))  # "not me, the other one"
@@ -796,9 +804,9 @@ class Opening:
 
 
 @pytest.fixture
-async def opening(clock) -> AsyncIterator[tuple[Opening, moves.Moves, Endpoints]]:
+async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.Moves, Endpoints]]:
     chosen, one = Endpoints(("a", "b", "c"), lambda: 0.0), Opening()
-    made = moves.Moves(clock, one.at, one.left.append)
+    made = leader_endpoint.Moves(clock, one.at, one.left.append)
     made.steer(chosen)
     yield one, made, chosen
     await made.aclose()
@@ -815,7 +823,7 @@ async def test_a_leader_that_is_heard_of_while_the_last_one_is_tried_is_not_forg
     one.ends.put_nowait(False)
     one.ends.put_nowait(True)
     await until(lambda: made._not_before > clock.now())
-    clock.advance(moves.MOVES_APART_SECONDS)
+    clock.advance(leader_endpoint.MOVES_APART_SECONDS)
     await until(lambda: chosen.current == "c")
     assert (one.asked, one.left) == (["b", "c"], ["a"])
 
@@ -829,7 +837,7 @@ async def test_a_leader_that_took_no_stream_is_tried_again(opening, clock):
         assert chosen.current == "a"
         one.ends.put_nowait(attempt == 3)
         await until(lambda: one.ends.empty() and (clock._sleepers or chosen.current == "b"))
-        clock.advance(moves.MOVES_APART_SECONDS)
+        clock.advance(leader_endpoint.MOVES_APART_SECONDS)
     assert (one.asked, one.left) == (["b"] * 3, ["a"])
 
 
@@ -844,7 +852,7 @@ async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, cl
     assert chosen.current == "a"
     chosen.overloaded("a")
     await until(lambda: clock._sleepers)
-    clock.advance(moves.MOVES_APART_SECONDS - 1)
+    clock.advance(leader_endpoint.MOVES_APART_SECONDS - 1)
     chosen.overloaded("b")
     assert chosen.current == "c"
     clock.advance(1)
@@ -857,11 +865,11 @@ async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, cl
 @pytest.mark.parametrize(("code", "comes_back"), [("overloaded", True), ("no_leader", False)])
 async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, comes_back):
     """A node without a leader is not where the client should be."""
-    refusal = Answer(503, {"code": code}, 0.0, "a")
+    refusal = response_from_http(503, {"code": code}, 0.0, "a")
 
     class Refusing:
         async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-            return refusal if endpoint == "a" else Answer(200, {}, 0.0, endpoint)
+            return refusal if endpoint == "a" else response_from_http(200, {}, 0.0, endpoint)
 
         async def aclose(self) -> None: ...
 

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+import socket
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import holdfast
-from holdfast.connection.http import (
-    Endpoints,
-    HttpTransport,
-    NoAnswer,
-    NotSent,
-    Request,
-    parse_endpoints,
-)
+from holdfast.connection.attempts import NoAnswer, NotSent
+from holdfast.connection.http import Endpoints, HttpTransport, parse_endpoints
+from holdfast.protocol.requests import StatusBody
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-CLUSTER = Request("GET", "/v1/cluster")
+CLUSTER = StatusBody()
 
 
 def test_endpoints_are_addresses() -> None:
@@ -91,8 +87,13 @@ async def test_msgpack_does_the_same(kit: Any) -> None:
     assert "secret-of-mine" not in repr(client._settings)
 
 
-async def test_no_connection_means_not_sent(clock: Any) -> None:
+async def test_no_connection_means_not_sent(clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A refused connection, a name that does not exist, an address that is none."""
+
+    def no_such_name(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
     transport = HttpTransport(clock=clock)
     for endpoint in ("http://127.0.0.1:1", "http://[", "http://no-such-host.invalid"):
         with pytest.raises(NotSent):

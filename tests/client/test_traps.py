@@ -477,13 +477,13 @@ class TestCost:
         real = other._requester.transport.attempt
 
         async def attempt(endpoint: str, request: object, *, seconds: float) -> object:
-            sent.append(request.path)  # type: ignore[attr-defined]
+            sent.append(type(request).__name__)
             return await real(endpoint, request, seconds=seconds)  # type: ignore[arg-type]
 
         other._requester.transport.attempt = attempt  # type: ignore[method-assign, assignment]
         waiting = asyncio.create_task(other.acquire_lock("k", wait=None))
         await cluster.advance(60.0)
-        assert sent.count("/v1/locks/acquire") == 7
+        assert sent.count("AcquireBody") == 7
         before = cluster.now()
         assert await hf.release_lock("k")
         assert await waiting

@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
-from holdfast.connection.http import Answer
+from holdfast.connection.attempts import Answer
 from holdfast.sessions.lease_keeper import RETRY_FRACTION, try_elsewhere
 
 
@@ -14,7 +14,7 @@ async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     """Clients that asked again at once would be a storm."""
     failed: list[str] = []
     requester = SimpleNamespace(clock=clock, endpoints=SimpleNamespace(failed=failed.append))
-    answer = Answer(429, {}, 0.0, "n1")
+    answer = Answer({}, 0.0, "n1", "limit_reached")
     trying = asyncio.create_task(try_elsewhere(cast("Any", requester), answer, 10.0))
     await asyncio.sleep(0)
     assert failed == ["n1"]

@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast import wire
-from holdfast.connection.http import Answer, Request
 from holdfast.stores.address import capabilities_of
+from holdfast_jepsen.raw_calls import RawResponse, raw_call
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -103,10 +102,9 @@ class Raw:
     client: holdfast.AsyncClient
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
-    async def call(self, path: str, **body: Any) -> Answer:
+    async def call(self, path: str, **body: Any) -> RawResponse:
         endpoint = self.client._settings.endpoints[0]
-        request = Request("POST", wire.API_PREFIX + path, body)
-        return await self.client._transport.attempt(endpoint, request, seconds=PATIENCE_SECONDS)
+        return await raw_call(self.client._transport, endpoint, path, body, PATIENCE_SECONDS)
 
     async def session(self, ttl: float = 60.0) -> str:
         session = secrets.token_hex(16)
@@ -116,17 +114,17 @@ class Raw:
 
     async def acquire(
         self, session: str, *keys: str, request_id: int | None = None, **more: Any
-    ) -> Answer:
+    ) -> RawResponse:
         named = {"key": keys[0]} if len(keys) == 1 else {"keys": list(keys)}
         number = next(self.numbers) if request_id is None else request_id
         return await self.call(
             "/locks/acquire", session=session, request_id=number, **named, **more
         )
 
-    async def release(self, session: str, token: int) -> Answer:
+    async def release(self, session: str, token: int) -> RawResponse:
         return await self.call("/locks/release", session=session, token=token)
 
-    async def cancel(self, session: str, request_id: int) -> Answer:
+    async def cancel(self, session: str, request_id: int) -> RawResponse:
         return await self.call("/locks/cancel", session=session, request_id=request_id)
 
 

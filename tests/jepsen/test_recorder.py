@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.connection.http import Answer, NoAnswer, NotSent, Request
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent
+from holdfast.connection.http import response_from_http
+from holdfast.protocol.requests import Request
 from holdfast_jepsen.checker import linearizability, orders
 from holdfast_jepsen.history import History, Lease, Operation, Seen
 from holdfast_jepsen.sim.rng import Rng
@@ -39,19 +41,19 @@ class Script:
         told = self.told.pop(0)
         if isinstance(told, Exception):
             raise told
-        return Answer(told[0], told[1], self.now / SECOND, endpoint)
+        return response_from_http(told[0], told[1], self.now / SECOND, endpoint)
 
     async def aclose(self) -> None: ...
 
 
 async def recorded(
-    path: str, body: dict[str, Any], *told: tuple[int, dict[str, Any]] | Exception
+    call: type, body: dict[str, Any], *told: tuple[int, dict[str, Any]] | Exception
 ) -> Operation:
     """The one operation that these attempts at one request make."""
     history, script = History(), Script(*told)
     recorder = made(history, script)
     for _ in told:
-        await attempt(recorder, path, body)
+        await attempt(recorder, call, body)
     [operation] = history.operations
     return operation
 
@@ -63,9 +65,9 @@ def made(history: History, script: Script) -> Recorder:
     )  # fmt: skip
 
 
-async def attempt(recorder: Recorder, path: str, body: dict[str, Any]) -> None:
+async def attempt(recorder: Recorder, call: type, body: dict[str, Any]) -> None:
     with contextlib.suppress(NotSent, NoAnswer):
-        await recorder.attempt("n1", Request("POST", path, body), seconds=9.0)
+        await recorder.attempt("n1", call(**body), seconds=9.0)
 
 
 ACQUIRING = {"session": SESSION, "request_id": 3, "key": "k", "wait_ms": 0}

@@ -10,9 +10,8 @@ import pytest
 import redis
 
 import holdfast
-from holdfast import wire
-from holdfast.connection.http import Answer, Request
 from holdfast.stores.redis.functions import PREFIX
+from holdfast_jepsen.raw_calls import RawResponse, raw_call
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -120,7 +119,6 @@ async def test_a_session_that_ended_cannot_be_opened_again(
         assert again.body["code"] == "session_expired"
 
 
-async def ask(client: holdfast.AsyncClient, path: str, **body: Any) -> Answer:
+async def ask(client: holdfast.AsyncClient, path: str, **body: Any) -> RawResponse:
     """Below the client: sessions of the fixture are nobody's here."""
-    request = Request("POST", wire.API_PREFIX + path, body)
-    return await client._transport.attempt("redis", request, seconds=20.0)
+    return await raw_call(client._transport, "redis", path, body, 20.0)

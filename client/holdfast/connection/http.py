@@ -10,24 +10,31 @@ from __future__ import annotations
 import json
 import ssl
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Literal
+from urllib.parse import quote
 
 import aiohttp
 import msgpack
 
 from holdfast import wire
+from holdfast.connection.attempts import Answer
 from holdfast.connection.attempts import NoAnswer as NoAnswer
 from holdfast.connection.attempts import NotSent as NotSent
+from holdfast.connection.attempts import Steering as Steering
+from holdfast.connection.attempts import Transport as Transport
 from holdfast.connection.connect_errors import UNREACHED, not_sent, not_taken
+from holdfast.connection.requester import refusal
 from holdfast.connection.resolver import Resolver
-from holdfast.connection.streams import Feeding, Streaming, open_http_stream
+from holdfast.connection.sse_feed import SseFeed
 from holdfast.errors import ClientClosed
-from holdfast.runtime.values import value
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.routes import PATHS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from holdfast.connection.streams import Feed, Stream
+    from holdfast.connection.attempts import Feed, Stream
     from holdfast.runtime.clock import Clock
 
 Encoding = Literal["json", "msgpack"]
@@ -53,62 +60,14 @@ CONNECTIONS_MAX: Final = {Lane.ACQUIRE: 1000, Lane.CONTROL: 64, Lane.RENEW: 8, L
 """Per client. A waiting acquire occupies its connection; further acquires wait inside the client."""
 
 
-@value
-class Answer:
-    """The response of a node. `sent_at`: the instant before the request was sent, on the client's clock."""
+_LANES: Final[dict[type[Request], Lane]] = {
+    bodies.AcquireBody: Lane.ACQUIRE,
+    bodies.OpenBody: Lane.RENEW,
+    RenewBody: Lane.RENEW,
+    CloseBody: Lane.RENEW,
+}
 
-    status: int
-    body: Mapping[str, Any]
-    sent_at: float
-    endpoint: str
-
-
-@value
-class Request:
-    """What is asked. `body` None: a GET."""
-
-    method: Literal["GET", "POST"]
-    path: str
-    body: Mapping[str, Any] | None = None
-    lane: Lane = Lane.CONTROL
-
-
-class Transport(Protocol):
-    """The port: one attempt at one endpoint."""
-
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        """The node's answer within `seconds`; raises `NotSent` or `NoAnswer`."""
-        ...
-
-    async def aclose(self) -> None:
-        """Close every connection."""
-        ...
-
-
-@runtime_checkable
-class Telling(Protocol):
-    """A transport on which the cluster can push messages: that of a stream. Without it a client learns of a loss when it
-    renews."""
-
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        """Call `told` when `session` ends (None), and when an operator ends some of its holds (their tokens). Calls may be
-        repeated, and may be missing. No tokens: another node is asked from now on, and tells nothing of a session before it has
-        been asked about it."""
-        ...
-
-    def tell_no_more(self, session: str) -> None:
-        """The caller does not wait for it."""
-        ...
-
-
-@runtime_checkable
-class Steering(Protocol):
-    """A transport that learns which endpoint is the best one: that of a stream."""
-
-    def steer(self, endpoints: Endpoints) -> None:
-        """From now on it may `prefer` one of these."""
-        ...
-
+PROBLEM_BYTES_MAX: Final = 64 * 1024
 
 LEARNT_MAX: Final = 16
 """More than a cluster has nodes."""
@@ -218,36 +177,33 @@ class HttpTransport:
             self.headers["Authorization"] = f"Bearer {token}"
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        session = self._session(request.lane)
+        session = self._session(_LANES.get(type(request), Lane.CONTROL))
         if endpoint not in self._greeted:
             await self._greet(session, endpoint, seconds)
         headers = self.headers
         data: bytes | None = None
-        if request.body is not None:
-            data = encode(self._encoding, request.body)
+        if request.__struct_fields__:
+            data = encode(self._encoding, request_fields(request))
             headers = headers | self._content_type
         sent_at = self._clock.now()
         try:
             async with (
                 self._clock.timeout(seconds),
                 session.request(
-                    request.method,
-                    endpoint + request.path,
+                    "GET" if data is None else "POST",
+                    endpoint + PATHS[type(request)],
                     data=data,
                     headers=headers,
                     allow_redirects=False,
                 ) as response,
             ):
-                raw = await _read(response)
+                raw = await _read(response, ANSWER_BYTES_MAX)
                 body = decode(response.content_type, raw)
-                return Answer(response.status, body, sent_at, endpoint)
-        except UNREACHED as error:
-            raise not_sent(endpoint, error) from error
-        except TimeoutError as error:
-            raise NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s") from error
+                return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            self._greeted.discard(endpoint)  # its next connection may be refused
-            raise NoAnswer(f"{endpoint}: {type(error).__name__}: {error}") from error
+            if not isinstance(error, (*UNREACHED, TimeoutError)):
+                self._greeted.discard(endpoint)  # the node may reject the next connection too
+            raise _attempt_error(endpoint, error, seconds) from error
 
     async def _greet(self, session: aiohttp.ClientSession, endpoint: str, seconds: float) -> None:
         """Make sure that a node accepts this client before sending anything that could have an effect. Raises `NotSent`.
@@ -261,7 +217,7 @@ class HttpTransport:
                     self._clock.timeout(seconds),
                     session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
                 ):
-                    await _read(response)
+                    await _read(response, ANSWER_BYTES_MAX)
             except UNREACHED as error:
                 raise not_sent(endpoint, error) from error
             except TimeoutError as error:
@@ -270,14 +226,41 @@ class HttpTransport:
                 raise not_taken(endpoint, error, self._tls) from error
         self._greeted.add(endpoint)
 
-    async def open_stream(
-        self, endpoint: str, path: str, headers: Mapping[str, str], *, seconds: float
+    async def open_feed(
+        self, endpoint: str, prefix: str, after: int | None, *, seconds: float
+    ) -> Feed:
+        headers = {"Accept": "text/event-stream"}
+        if after is not None:
+            headers["Last-Event-ID"] = str(after)
+        path = f"/events?prefix={quote(prefix, safe='')}"
+        feed = SseFeed(await self._open_download(endpoint, path, headers, seconds))
+        try:
+            await feed.begin(seconds)
+        except BaseException:
+            feed.close()
+            raise
+        return feed
+
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        path = f"/history/export?after={after}"
+        return await self._open_download(endpoint, path, {"Accept": "*/*"}, seconds)
+
+    async def _open_download(
+        self, endpoint: str, path: str, headers: dict[str, str], seconds: float
     ) -> Stream:
-        """See `streams.Streaming`."""
-        session, headers = self._session(Lane.STREAM), {**self.headers, **headers}
-        return await open_http_stream(
-            session, self._clock, endpoint, path, headers, seconds=seconds
-        )
+        session, url = self._session(Lane.STREAM), endpoint + wire.API_PREFIX + path
+        try:
+            async with self._clock.timeout(seconds):
+                reply = await session.get(
+                    url, headers=self.headers | headers, allow_redirects=False
+                )
+                if reply.status == 200:
+                    return HttpStream(reply, self._clock)
+                async with reply:
+                    body = decode(reply.content_type, await _read(reply, PROBLEM_BYTES_MAX))
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise _attempt_error(endpoint, error, seconds) from error
+        raise refusal(response_from_http(reply.status, body, self._clock.now(), endpoint))
 
     def stream_session(self) -> aiohttp.ClientSession:
         """The pool from which long-lived connections are made."""
@@ -309,57 +292,39 @@ class HttpTransport:
         return session
 
 
-class LateTransport:
-    """A transport that is opened when it is first used."""
+class HttpStream:
+    def __init__(self, response: aiohttp.ClientResponse, clock: Clock) -> None:
+        self._response = response
+        self._clock = clock
 
-    def __init__(self, make: Callable[[], Transport]) -> None:
-        self._make = make
-        self._made: Transport | None = None
-        self._endpoints: Endpoints | None = None
+    async def read(self, seconds: float) -> bytes:
+        try:
+            async with self._clock.timeout(seconds):
+                return await self._response.content.readany()
+        except TimeoutError as error:
+            raise NoAnswer(f"nothing came for {seconds:.3g} s") from error
+        except (aiohttp.ClientError, OSError) as error:
+            raise NoAnswer(f"the stream broke: {type(error).__name__}: {error}") from error
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        return await self._transport().attempt(endpoint, request, seconds=seconds)
+    def close(self) -> None:
+        self._response.close()
 
-    async def open_stream(
-        self, endpoint: str, path: str, headers: Mapping[str, str], *, seconds: float
-    ) -> Stream:
-        made: object = self._transport()
-        if not isinstance(made, Streaming):
-            raise NotSent("this store has no streams")
-        return await made.open_stream(endpoint, path, headers, seconds=seconds)
 
-    async def open_feed(
-        self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed | None:
-        made: object = self._transport()
-        if not isinstance(made, Feeding):
-            return None
-        return await made.open_feed(endpoint, prefix, after, seconds=seconds)
+def response_from_http(
+    status: int, body: Mapping[str, Any], sent_at: float, endpoint: str
+) -> Answer:
+    if status < 300:
+        return Answer(body, sent_at, endpoint)
+    code = str(body.get("code", f"http_{status}"))
+    return Answer({**body, "status": status}, sent_at, endpoint, code)
 
-    def steer(self, endpoints: Endpoints) -> None:
-        self._endpoints = endpoints
 
-    def _transport(self) -> Transport:
-        if self._made is None:
-            self._made = self._make()
-            made: object = self._made
-            if self._endpoints is not None and isinstance(made, Steering):
-                made.steer(self._endpoints)
-        return self._made
-
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        made: object = self._made
-        if isinstance(made, Telling):
-            made.tell(session, told)
-
-    def tell_no_more(self, session: str) -> None:
-        made: object = self._made
-        if isinstance(made, Telling):
-            made.tell_no_more(session)
-
-    async def aclose(self) -> None:
-        if self._made is not None:
-            await self._made.aclose()
+def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoAnswer:
+    if isinstance(error, UNREACHED):
+        return not_sent(endpoint, error)
+    if isinstance(error, TimeoutError):
+        return NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s")
+    return NoAnswer(f"{endpoint}: {type(error).__name__}: {error}")
 
 
 def encode(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
@@ -383,10 +348,10 @@ def decode(content_type: str, raw: bytes) -> Mapping[str, Any]:
     return body
 
 
-async def _read(response: aiohttp.ClientResponse) -> bytes:
+async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     raw = bytearray()
     async for chunk in response.content.iter_any():
         raw += chunk
-        if len(raw) > ANSWER_BYTES_MAX:
-            raise ValueError(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
+        if len(raw) > bytes_max:
+            raise ValueError(f"the answer is longer than {bytes_max} bytes")
     return bytes(raw)

@@ -6,21 +6,19 @@ Rule: it belongs to one connection, and is over with it. It has a future, and ne
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from holdfast.connection.attempts import NoAnswer, Unanswered
-from holdfast.connection.http import Answer
+from holdfast.connection.attempts import Answer, NoAnswer, Unanswered
 from holdfast.connection.stream_frames import answer_of
-from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol import stream_wire
+from holdfast.protocol.requests import Request
 from holdfast.results.closed import Checkpoint
 from holdfast.results.granted import Granted
 from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from holdfast.connection.attempts import NotSent
     from holdfast.connection.stream_frames import Entry
 
@@ -56,7 +54,7 @@ class Sent(msgspec.Struct, eq=False):
         return self.connection.endpoint
 
     def outcome(
-        self, result: Entry | NotSent | NoAnswer, body: Mapping[str, Any]
+        self, result: Entry | NotSent | NoAnswer, request: Request | None = None
     ) -> Answer | Unanswered:
         """What came of it, as of a plain call with `body`."""
         endpoint = self.endpoint
@@ -64,17 +62,16 @@ class Sent(msgspec.Struct, eq=False):
             self.forget()
             return Unanswered(endpoint, result)
         try:
-            status, told = answer_of(result, body)
-        except (ValueError, LookupError, TypeError) as error:
+            return answer_of(result, request, self.sent_at, endpoint)
+        except (AttributeError, ValueError, LookupError, TypeError) as error:
             return self._unreadable(error)
-        return Answer(status, told, self.sent_at, endpoint)
 
     def granted(
         self, result: Entry | NotSent | NoAnswer, key: str
     ) -> Granted | Answer | Unanswered:
         """What came of an acquire of `key` alone, exclusively."""
-        if not isinstance(result, list) or result[0] != numbers.ACQUIRE:
-            return self.outcome(result, {})
+        if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
+            return self.outcome(result)
         try:
             # Fields that a newer node adds at the end are ignored.
             token, remaining_ms, fence, horizon, (last,) = result[2:7]

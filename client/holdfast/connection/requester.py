@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast import wire
 from holdfast.connection import retry
-from holdfast.connection.attempts import Silence, Unanswered
-from holdfast.connection.http import Answer, Endpoints, NoAnswer, NotSent, Request, Transport
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent, Silence, Transport, Unanswered
 from holdfast.connection.retry import Failure
 from holdfast.errors import (
     BadRequest,
@@ -30,6 +29,7 @@ from holdfast.errors import (
     Unreachable,
 )
 from holdfast.keys import named
+from holdfast.protocol.requests import Request
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES, why_not
 from holdfast.runtime.values import value
@@ -37,6 +37,7 @@ from holdfast.runtime.values import value
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from holdfast.connection.http import Endpoints
     from holdfast.connection.pending_call import Sent
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
@@ -51,6 +52,7 @@ longer, and the wait at the cluster (at most 30 s a call) is extended long befor
 ASKS_PENDING_MAX: Final = 4
 """Older calls of one waiting acquire that may still be open; each should have been told that it was superseded."""
 
+_STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
 NOT_ACQUIRED_CODES: Final = (
@@ -134,13 +136,11 @@ class Requester:
                     if isinstance(tried, Unanswered):
                         raise tried.error
                     answer = tried
-            except NotSent as error:
-                outcome = _not_sent(error)
-            except NoAnswer as error:
-                outcome = _Failed(Failure.UNKNOWN, str(error))
+            except (NotSent, NoAnswer) as error:
+                outcome = _unanswered(error)
             else:
                 self.has_answered = True
-                failed = None if answer.status < 400 else _failed(endpoint, answer)
+                failed = None if answer.code is None else _failed(endpoint, answer)
                 if failed is None:
                     return Conclusion(answer, tries is not None and tries.may_have_acted)
                 outcome = failed
@@ -231,7 +231,7 @@ class Requester:
             answer = await self.transport.attempt(endpoint, request, seconds=seconds)
         except (NotSent, NoAnswer) as error:
             return _unanswered(error)
-        return answer if answer.status < 400 else _failed(endpoint, answer) or answer
+        return answer if answer.code is None else _failed(endpoint, answer) or answer
 
     async def _pause(
         self,
@@ -292,27 +292,25 @@ def _outcome_of(first: Answer | Unanswered) -> Answer | _Failed | None:
     """Of an acquire that waits; None: no answer yet."""
     if isinstance(first, Unanswered):
         return None if isinstance(first.error, Silence) else _unanswered(first.error)
-    return first if first.status < 400 else _failed(first.endpoint, first) or first
+    return first if first.code is None else _failed(first.endpoint, first) or first
 
 
 def _unanswered(error: NotSent | NoAnswer) -> _Failed:
-    return _not_sent(error) if isinstance(error, NotSent) else _Failed(Failure.UNKNOWN, str(error))
-
-
-def _not_sent(error: NotSent) -> _Failed:
+    if isinstance(error, NoAnswer):
+        return _Failed(Failure.UNKNOWN, str(error))
     return _Failed(Failure.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error)
 
 
 def _failed(endpoint: str, answer: Answer) -> _Failed | None:
     """Whether to retry after a response that is not a success. None: it is definite."""
-    code = answer.body.get("code")
-    told = f"{endpoint}: {code or answer.status}: {answer.body.get('detail', '')}"
+    code = answer.code
+    told = f"{endpoint}: {code}: {answer.body.get('detail', '')}"
     if code in BUSY_CODES:
         after = float(answer.body.get("retry_after_ms") or 0) / MS_PER_SECOND
         # A store that is full or read-only takes no effect either, and says that asking again does not help for now.
         is_lasting = answer.body.get("lasting") is True
         return _Failed(Failure.REFUSED, told, after, code == wire.Code.OVERLOADED, is_lasting)
-    if code == wire.Code.UNKNOWN_OUTCOME or answer.status >= 500:
+    if code == wire.Code.UNKNOWN_OUTCOME or error_status(answer) >= 500:
         return _Failed(Failure.UNKNOWN, told)
     return None
 
@@ -349,15 +347,19 @@ def unreachable(error: NotSent, others: int = 0) -> Unreachable:
     return told
 
 
+def error_status(answer: Answer) -> int:
+    return int(answer.body.get("status") or _STATUS_BY_CODE.get(answer.code, 0))
+
+
 def refusal(answer: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
     """The exception for a definite answer that is not a success."""
     body: Any = answer.body
-    code = str(body.get("code", f"http_{answer.status}"))
+    code = answer.code or ""
     detail = str(body.get("detail") or body.get("title") or "refused")
     if (other := why_not(code, body, keys)) is not None:
         return other
     message = f"{code}: {detail}"
-    status = answer.status
+    status = error_status(answer)
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         field = body.get("field")
         return BadRequest(message, code=code, detail=detail, status=status, field=field)

@@ -7,50 +7,18 @@ end is reported.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
+from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.http import Answer, decode
-from holdfast.connection.requester import ATTEMPT_SECONDS, refusal
 from holdfast.connection.sse import Malformed, Parser
 from holdfast.errors import NoLongerKept
 from holdfast.results.records import record_of
 
 if TYPE_CHECKING:
+    from holdfast.connection.attempts import Stream
     from holdfast.connection.sse import Frame
-    from holdfast.connection.streams import Stream, Streaming
     from holdfast.results.records import Record
-    from holdfast.runtime.clock import Clock
-
-PROBLEM_BYTES_MAX: Final = 64 * 1024
-
-
-async def open_sse_feed(
-    transport: Streaming,
-    clock: Clock,
-    endpoint: str,
-    prefix: str,
-    after: int | None,
-    *,
-    seconds: float,
-) -> SseFeed:
-    """See `streams.Feeding.open_feed`."""
-    headers = {"Accept": "text/event-stream"}
-    if after is not None:
-        headers["Last-Event-ID"] = str(after)
-    path = f"{wire.API_PREFIX}/events?prefix={quote(prefix, safe='')}"
-    stream = await transport.open_stream(endpoint, path, headers, seconds=seconds)
-    try:
-        if stream.status != 200:
-            raise refusal(await problem_of(stream, endpoint, clock.now()))
-        feed = SseFeed(stream)
-        await feed.begin(seconds)
-    except BaseException:
-        stream.close()
-        raise
-    return feed
 
 
 class SseFeed:
@@ -112,16 +80,3 @@ def _end_of(gone: dict[str, Any]) -> Exception:
         first_revision = int(gone.get("first_revision") or 0)
         return NoLongerKept(detail, detail=detail, first_revision=first_revision)
     return NoAnswer(f"the node ended the stream: {detail}")
-
-
-async def problem_of(stream: Stream, endpoint: str, sent_at: float) -> Answer:
-    """What a stream that did not begin says. Raises `NoAnswer`."""
-    raw = b""
-    while piece := await stream.read(ATTEMPT_SECONDS):
-        raw += piece
-        if len(raw) > PROBLEM_BYTES_MAX:
-            raise NoAnswer("the answer has no end")
-    try:
-        return Answer(stream.status, decode(stream.content_type, raw), sent_at, endpoint)
-    except ValueError as error:
-        raise NoAnswer(str(error)) from error

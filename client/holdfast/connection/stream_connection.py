@@ -15,18 +15,19 @@ import logging
 import math
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import aiohttp
 import msgpack
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import NoAnswer, NotSent, Silence, Unanswered
-from holdfast.connection.http import ANSWER_BYTES_MAX, Answer
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent, Silence, Unanswered
+from holdfast.connection.http import ANSWER_BYTES_MAX
 from holdfast.connection.outbox import Outbox, array_of
 from holdfast.connection.pending_call import Sent
-from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol import stream_wire
+from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_wire import ACQUIRE, RENEW
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class StreamConnection:
         ]
         return connection
 
-    async def ask(self, entry: Entry, body: Mapping[str, Any], seconds: float) -> Answer:
+    async def ask(self, entry: Entry, request: Request, seconds: float) -> Answer:
         """The answer within `seconds`, as that of a plain call with `body`. Raises `NotSent`, `NoAnswer`; `ValueError`,
         `TypeError` and `OverflowError` for what msgpack cannot carry."""
         if len(self._asked) >= self._asked_max:
@@ -160,7 +161,7 @@ class StreamConnection:
         except BaseException:
             sent.forget()
             raise
-        outcome = sent.outcome(result, body)
+        outcome = sent.outcome(result, request)
         if isinstance(outcome, Unanswered):
             raise outcome.error
         return outcome
@@ -222,7 +223,7 @@ class StreamConnection:
     @property
     def may_watch(self) -> bool:
         """Whether there is a place for another watch. An older node has none: it would not tell a quiet one how far it is."""
-        return self._tells_quiet and len(self._listeners) < numbers.WATCHES_MAX
+        return self._tells_quiet and len(self._listeners) < stream_wire.WATCHES_MAX
 
     @property
     def is_watched(self) -> bool:
@@ -242,7 +243,7 @@ class StreamConnection:
         """End a watch. Harmless to repeat."""
         if self._listeners.get(number) is not None:
             self._listeners[number] = None
-            self.say([numbers.UNWATCH, number])
+            self.say([stream_wire.UNWATCH, number])
 
     def say(self, entry: Entry) -> None:
         """Something about a watch: it waits for no operation, and none waits for it."""
@@ -262,13 +263,13 @@ class StreamConnection:
             listener.hear(entry)
         else:
             self.listen_no_more(number)
-        if kind in (numbers.UNWATCH, numbers.REFUSED):
+        if kind in (stream_wire.UNWATCH, stream_wire.REFUSED):
             self._listeners.pop(number, None)
 
     # -- the window
 
     async def _until_there_is_room(self, entry: Entry, seconds: float) -> None:
-        reserve = WINDOW_RESERVE if entry[0] == numbers.ACQUIRE else 0
+        reserve = WINDOW_RESERVE if entry[0] == stream_wire.ACQUIRE else 0
         try:
             async with self._clock.timeout(seconds):
                 while len(self._asked) >= max(1, self._window - reserve) and not self.is_closed:
@@ -319,7 +320,7 @@ class StreamConnection:
         if asked is not None and not asked.future.done():
             code = wire.Code.TOO_LARGE
             problem = {"code": code.value, "status": wire.HTTP_STATUS[code], "detail": detail}
-            asked.future.set_result([numbers.REFUSED, 0, problem["status"], problem])
+            asked.future.set_result([stream_wire.REFUSED, 0, problem["status"], problem])
         self.loop.call_soon(self._fewer_asked)
 
     # -- in
@@ -357,7 +358,7 @@ class StreamConnection:
             self._tells_quiet = "heartbeat_ms" in told
         except (LookupError, TypeError, msgpack.UnpackException) as error:
             raise ValueError("what the node says is not the stream") from error
-        if kind != numbers.HELLO or version != numbers.STREAM_VERSION:
+        if kind != stream_wire.HELLO or version != stream_wire.STREAM_VERSION:
             raise ValueError("the node speaks another version of the stream")
         for entry in entries[1:]:
             self._take_unasked(entry)
@@ -377,13 +378,13 @@ class StreamConnection:
         """A push, or a word about a watch. What is not known is for a newer client."""
         if entry[1] != 0:
             self._hear_of_watch(entry)
-        elif entry[0] == numbers.ENDED:
+        elif entry[0] == stream_wire.ENDED:
             self._pushed(str(entry[2]), None)
-        elif entry[0] == numbers.FORCED:
+        elif entry[0] == stream_wire.FORCED:
             self._pushed(str(entry[2]), tuple(map(int, entry[3])))
-        elif entry[0] == numbers.LEADER:
+        elif entry[0] == stream_wire.LEADER:
             self._led_from(str(entry[3]))
-        elif entry[0] == numbers.MEMBERS:
+        elif entry[0] == stream_wire.MEMBERS:
             self._members_at(self.endpoint, list(map(str, entry[2])))
 
     # -- deadlines and the end

@@ -11,9 +11,9 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.http import Answer
 from holdfast.connection.requester import refusal
-from holdfast.protocol import stream_wire as numbers
+from holdfast.connection.stream_frames import answer_of
+from holdfast.protocol import stream_wire
 from holdfast.results.records import record_of
 
 if TYPE_CHECKING:
@@ -21,25 +21,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream_frames import Entry
     from holdfast.results.records import Record
     from holdfast.runtime.clock import Clock
-
-
-async def open_stream_feed(
-    connection: StreamConnection,
-    clock: Clock,
-    endpoint: str,
-    prefix: str,
-    after: int | None,
-    *,
-    seconds: float,
-) -> StreamFeed:
-    """See `streams.Feeding.open_feed`."""
-    feed = StreamFeed(connection, clock, endpoint)
-    try:
-        await feed.begin(prefix, after, seconds)
-    except BaseException:
-        feed.close()
-        raise
-    return feed
 
 
 class StreamFeed:
@@ -60,14 +41,18 @@ class StreamFeed:
 
     async def begin(self, prefix: str, after: int | None, seconds: float) -> None:
         """Return when the node has said after which revision it begins."""
-        window = numbers.EVENTS_WINDOW_MAX
-        self._connection.say([numbers.WATCH, self._number, prefix, after, window])
-        await self._next(seconds)
+        window = stream_wire.EVENTS_WINDOW_MAX
+        try:
+            self._connection.say([stream_wire.WATCH, self._number, prefix, after, window])
+            await self._next(seconds)
+        except BaseException:
+            self.close()
+            raise
 
     async def read(self, seconds: float) -> list[Record]:
         # By halves, so that there is always room while somebody waits here, and few words are made of it.
-        if self._taken >= numbers.EVENTS_WINDOW_MAX // 2:
-            self._connection.say([numbers.EVENTS, self._number, self._taken])
+        if self._taken >= stream_wire.EVENTS_WINDOW_MAX // 2:
+            self._connection.say([stream_wire.EVENTS, self._number, self._taken])
             self._taken = 0
         if self.revision == self._told:
             await self._next(seconds)
@@ -86,13 +71,13 @@ class StreamFeed:
         """What the node says of this watch; None: the connection is over."""
         if entry is None:
             self._end = NoAnswer(f"the stream to {self._endpoint} ended")
-        elif entry[0] == numbers.WATCH:
+        elif entry[0] == stream_wire.WATCH:
             self.revision = self._told = int(entry[2])
-        elif entry[0] == numbers.EVENTS:
+        elif entry[0] == stream_wire.EVENTS:
             self._events += entry[2]
             self._told = int(entry[3])
-        elif entry[0] == numbers.REFUSED:
-            answer = Answer(int(entry[2]), dict(entry[3]), self._clock.now(), self._endpoint)
+        elif entry[0] == stream_wire.REFUSED:
+            answer = answer_of(entry, None, self._clock.now(), self._endpoint)
             self._end = refusal(answer)
         self._heard.set()
 

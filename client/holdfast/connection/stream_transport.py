@@ -16,23 +16,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
-from holdfast.connection.attempts import NoAnswer, NotSent
+from holdfast.connection.attempts import Feed, NoAnswer, NotSent
 from holdfast.connection.connect_errors import UNREACHED, not_sent
 from holdfast.connection.http import CONNECT_SECONDS_MAX
 from holdfast.connection.leader_endpoint import Moves
 from holdfast.connection.stream_connection import StreamConnection
-from holdfast.connection.stream_feed import open_stream_feed
+from holdfast.connection.stream_feed import StreamFeed
 from holdfast.connection.stream_frames import entry_of
 from holdfast.errors import ClientClosed
 from holdfast.protocol import stream_wire
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Callable, Coroutine
 
-    from holdfast.connection.http import Answer, Endpoints, HttpTransport, Request
-    from holdfast.connection.stream_feed import StreamFeed
+    from holdfast.connection.attempts import Answer, Stream
+    from holdfast.connection.http import Endpoints, HttpTransport
     from holdfast.connection.stream_frames import Entry
-    from holdfast.connection.streams import Stream
+    from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -64,13 +64,13 @@ class StreamTransport:
         self, endpoint: str, request: Request, *, seconds: float
     ) -> Coroutine[Any, Any, Answer]:
         """See `http.Transport`. Where a connection is open, its own coroutine is handed out: one frame less to wait in."""
-        entry = entry_of(request.path, request.body)
-        if entry is None or request.body is None:
+        entry = entry_of(request)
+        if entry is None:
             return self._plain.attempt(endpoint, request, seconds=seconds)
         connection = self.connections.get(endpoint)
         if connection is None:
             return self._attempt_anew(endpoint, request, entry, seconds)
-        return connection.ask(entry, request.body, seconds)
+        return connection.ask(entry, request, seconds)
 
     async def _attempt_anew(
         self, endpoint: str, request: Request, entry: Entry, seconds: float
@@ -81,24 +81,20 @@ class StreamTransport:
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
             return await self._plain.attempt(endpoint, request, seconds=seconds)
-        return await connection.ask(entry, request.body or {}, seconds)
+        return await connection.ask(entry, request, seconds)
 
-    async def open_stream(
-        self, endpoint: str, path: str, headers: Mapping[str, str], *, seconds: float
-    ) -> Stream:
-        """See `streams.Streaming`."""
-        return await self._plain.open_stream(endpoint, path, headers, seconds=seconds)
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        return await self._plain.open_export(endpoint, after, seconds=seconds)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> StreamFeed | None:
-        """See `streams.Feeding`."""
+    ) -> Feed:
         connection = self.connections.get(endpoint) or await self._connection(endpoint, seconds)
         if connection is None or not connection.may_watch:
-            return None
-        return await open_stream_feed(
-            connection, self._clock, endpoint, prefix, after, seconds=seconds
-        )
+            return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
+        feed = StreamFeed(connection, self._clock, endpoint)
+        await feed.begin(prefix, after, seconds)
+        return feed
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
         """See `http.Telling`."""

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast import wire
-from holdfast.protocol import bodies, views
-from holdfast.protocol import operations as requests
+from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, of_refusal
+from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.routes import PATHS
 from holdfast.table.outcomes import (
     Cancelled,
     Checkpointed,
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from holdfast.table import Limits
     from holdfast.table.operations import Operation
 
-B = TypeVar("B", bound=msgspec.Struct)
-
 
 @dataclass(frozen=True, slots=True)
 class Call:
@@ -61,74 +59,79 @@ def _of_body(
     return lambda body, _new_session, _limits: operation(body)
 
 
-CALLS: Final[Mapping[str, Call]] = {
-    f"{wire.API_PREFIX}{path}": call
-    for path, call in {
-        "/sessions": Call(
+CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
+    call.body: call
+    for call in (
+        Call(
             bodies.OpenBody,
-            requests.open_session,
+            operations.open_session,
             SessionOpened,
-            lambda it: views.SessionView(it.session, it.ttl_ms, it.remaining_ms),
+            lambda outcome: views.SessionView(
+                outcome.session, outcome.ttl_ms, outcome.remaining_ms
+            ),
             status=201,
         ),
-        "/sessions/renew": Call(
-            bodies.SessionBody,
-            _of_body(requests.renew_session),
+        Call(
+            RenewBody,
+            _of_body(operations.renew_session),
             Renewed,
-            lambda it: views.RenewedView(it.remaining_ms, list(it.forced)),
+            lambda outcome: views.RenewedView(outcome.remaining_ms, list(outcome.forced)),
         ),
-        "/sessions/close": Call(
-            bodies.SessionBody,
-            _of_body(requests.close_session),
+        Call(
+            CloseBody,
+            _of_body(operations.close_session),
             Closed,
-            lambda it: views.SessionClosedView(list(it.released)),
+            lambda outcome: views.SessionClosedView(list(outcome.released)),
         ),
-        "/locks/acquire": Call(bodies.AcquireBody, requests.acquire, Granted, views.grant_view),
-        "/locks/release": Call(
+        Call(bodies.AcquireBody, operations.acquire, Granted, views.grant_view),
+        Call(
             bodies.ReleaseBody,
-            _of_body(requests.release),
+            _of_body(operations.release),
             Released,
             lambda _: views.ReleasedView(released=True),
         ),
-        "/locks/complete": Call(
+        Call(
             bodies.CompleteBody,
-            _of_body(requests.complete),
+            _of_body(operations.complete),
             Completed,
-            lambda it: views.CompletedView(True, it.remaining_ms),
+            lambda outcome: views.CompletedView(True, outcome.remaining_ms),
         ),
-        "/locks/checkpoint": Call(
+        Call(
             bodies.CheckpointBody,
-            _of_body(requests.checkpoint),
+            _of_body(operations.checkpoint),
             Checkpointed,
             lambda _: views.CheckpointWritten(written=True),
         ),
-        "/locks/cancel": Call(
+        Call(
             bodies.CancelBody,
-            _of_body(requests.cancel),
+            _of_body(operations.cancel),
             Cancelled,
-            lambda it: views.CancelledView(it.released),
+            lambda outcome: views.CancelledView(outcome.released),
         ),
-        "/locks/force-release": Call(
+        Call(
             bodies.ForceReleaseBody,
-            _of_body(requests.force_release),
+            _of_body(operations.force_release),
             ForceReleased,
-            lambda it: views.ForceReleasedView(list(it.tokens), it.floor),
+            lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
         ),
-        "/locks/resolve": Call(
+        Call(
             bodies.ResolveBody,
-            _of_body(requests.resolve),
+            _of_body(operations.resolve),
             Resolved,
-            lambda it: views.ResolvedView(it.resolved),
+            lambda outcome: views.ResolvedView(outcome.resolved),
         ),
-    }.items()
+    )
 }
-"""By path."""
+"""The calls that change the lock table, by request type."""
+
+CALLS: Final[Mapping[str, Call]] = {PATHS[body]: call for body, call in CALLS_BY_TYPE.items()}
+"""The calls that change the lock table, by URL path, for the HTTP server."""
 
 
-def as_body(fields: Mapping[str, Any], kind: type[B]) -> B:
+def check_field_types(request: Request) -> Request:
     """A body that is there as a mapping, checked as one that came over a wire. Raises `Problem` that names the field."""
     try:
-        return msgspec.convert(fields, kind)
+        return msgspec.convert(request_fields(request), type(request))
     except msgspec.ValidationError as error:
         bodies.refuse_invalid(str(error))
 

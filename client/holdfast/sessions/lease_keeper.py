@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 from holdfast.connection.requester import refusal
 from holdfast.errors import HoldfastError, LossCode
 from holdfast.grant import loss_of
+from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
-from holdfast.sessions import session_requests
 from holdfast.sessions.lease import Phase
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.http import Answer
+    from holdfast.connection.attempts import Answer
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
     from holdfast.runtime.background import Chores
@@ -118,7 +118,7 @@ class LeaseKeeper:
     async def _renew(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
         seconds = min(lease.ttl * RENEW_ATTEMPT_FRACTION, RENEW_ATTEMPT_SECONDS_MAX)
-        request = session_requests.renew(session.id)
+        request = RenewBody(session.id)
         if not is_due:
             await self._rest()
         while True:
@@ -135,7 +135,7 @@ class LeaseKeeper:
                 log.warning("renewal: %s", error)
                 continue
             answer = conclusion.answer
-            if answer.status < 400:
+            if answer.code is None:
                 left = max(0.0, lease.deadline - clock.now())
                 lease.renewed(answer.sent_at, remaining_of(answer))
                 self._callbacks.call(self._on_renewed, left)

@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.connection.http import Answer, Request, Telling
+from holdfast.connection.attempts import Answer, Telling
 from holdfast.connection.requester import (
     ATTEMPT_SECONDS,
     NOT_ACQUIRED_CODES,
@@ -34,7 +34,9 @@ from holdfast.connection.stream_frames import TERMS_DEFAULTS
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.grant import LEASE_RAN_OUT, loss_of
 from holdfast.keys import named
-from holdfast.options import DEFAULTS, AttemptOptions
+from holdfast.options import DEFAULTS
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import CloseBody, Request
 from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
 from holdfast.results.granted import Granted, granted_by_body
 from holdfast.runtime.background import Chores
@@ -116,10 +118,10 @@ class Session:
         on_renewed: Callable[[float], object] | None = None,
     ) -> Session:
         """Open it at the cluster and begin to renew it. Raises what `refusal` makes, `Unreachable`, `UnknownOutcome`."""
-        request = session_requests.open_session(session_id, ttl, owner)
+        request = bodies.OpenBody(round(ttl * wire.MS_PER_SECOND), session_id, owner)
         give_up_at = requester.clock.now() + patience
         answer = (await requester.ask(request, give_up_at=give_up_at)).answer
-        if answer.status >= 400:
+        if answer.code is not None:
             raise refusal(answer)
         lease = Lease.opened(ttl, answer.sent_at, remaining_of(answer))
         session = cls(
@@ -191,12 +193,14 @@ class Session:
         first: Granted | Answer | Unanswered | None = None
         sent = None
         try:
-            is_attempt = type(options) is AttemptOptions
-            if options is DEFAULTS or is_attempt or options.has_plain_terms:
+            # Fast path, unless the options set a request field that this entry does not encode.
+            terms = None if options is DEFAULTS else options.body()
+            attempt = terms.pop("attempt", None) if terms else None
+            if not terms:
                 names = keys[0] if len(keys) == 1 else keys
                 entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
-                if is_attempt:
-                    entry += (*TERMS_DEFAULTS, options.body()["attempt"])
+                if attempt is not None:
+                    entry += (*TERMS_DEFAULTS, attempt)
                 if options is DEFAULTS or (left := wait_until - self._clock.now()) <= 0.0:
                     sent = self._requester.send(entry, self._attempt_seconds)
                 else:
@@ -204,7 +208,8 @@ class Session:
                 if sent is not None and len(keys) == 1:
                     first = sent.granted(await sent.future, keys[0])
                 elif sent is not None:
-                    first = sent.outcome(await sent.future, {"session": self.id, "keys": keys})
+                    request = bodies.AcquireBody(keys=list(keys), session=self.id)
+                    first = sent.outcome(await sent.future, request)
         except BaseException:
             if sent is not None:
                 sent.forget()
@@ -238,13 +243,13 @@ class Session:
             answer = conclusion.answer
             if (
                 conclusion.may_have_acted
-                and answer.status >= 400
-                and answer.body.get("code") not in DECIDED_CODES
+                and answer.code is not None
+                and answer.code not in DECIDED_CODES
             ):
                 raise UnknownOutcome("asked again, and refused for another reason") from refusal(
                     answer, keys
                 )
-            is_known, is_granted = True, answer.status < 400
+            is_known, is_granted = True, answer.code is None
             if is_granted:
                 return self._granted(answer)
             self.end_if_gone(answer)
@@ -307,18 +312,18 @@ class Session:
                 result = await sent.future
             except BaseException:
                 sent.forget()
-                self._unacknowledged.release(session_requests.release(self.id, token))
+                self._unacknowledged.release(bodies.ReleaseBody(token, self.id))
                 raise
             if isinstance(result, list) and result[0] == RELEASE:
                 if not self.is_open:
                     self.end_if_idle()
                 return True
-            first = sent.outcome(result, {})
+            first = sent.outcome(result)
         return await self._ask_release(grant, first)
 
     async def _ask_release(self, grant: Grant, first: Answer | Unanswered | None) -> bool:
         """Retry a release until it is answered. `first` is the result of an attempt that was already made."""
-        request = session_requests.release(self.id, grant.token, grant._outcome)
+        request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
         if grant._outcome is not None:
             self._unacknowledged.outcomes[grant.token] = request
         give_up_at = self._clock.now() + self._patience
@@ -335,11 +340,11 @@ class Session:
                 )
                 return False
             raise
-        is_released = answer.status < 400
+        is_released = answer.code is None
         if not is_released:
             log.warning("release of token %d: %s", grant.token, refusal(answer))
             self.end_if_gone(answer)
-            if answer.body.get("code") not in OVER_CODES:
+            if answer.code not in OVER_CODES:
                 self._unacknowledged.release(request)
                 return False
         self._unacknowledged.outcomes.pop(grant.token, None)
@@ -356,17 +361,17 @@ class Session:
         first, sent = None, None if keys else self._requester.send(entry, self._attempt_seconds)
         if sent is not None:
             try:
-                response = await sent.future
+                reply = await sent.future
             except BaseException:
                 sent.forget()
                 raise
-            if isinstance(response, list) and response[0] == COMPLETE:
+            if isinstance(reply, list) and reply[0] == COMPLETE:
                 return None
-            first = sent.outcome(response, {})
+            first = sent.outcome(reply)
         answer = await self.ask(
-            session_requests.complete(self.id, grant.token, result, retain_ms, keys), first
+            bodies.CompleteBody(self.id, grant.token, result, retain_ms, keys), first
         )
-        return None if answer.status < 400 else answer
+        return None if answer.code is None else answer
 
     async def ask(self, request: Request, first: Answer | Unanswered | None = None) -> Answer:
         """A call about a hold of this session that may be repeated. Raises `Unreachable`, `UnknownOutcome`."""
@@ -405,7 +410,7 @@ class Session:
     def give_back(self, token: int) -> None:
         """Release a grant that arrived after the session had ended locally. No caller has seen it, so it need not expire like the
         other holds of the session."""
-        request = session_requests.release(self.id, token, "unused")
+        request = bodies.ReleaseBody(token, self.id, "unused")
         self._unacknowledged.outcomes[token] = request
         self.run_out()
         self._callbacks.spawn(self._try(request, self.lease.ttl), "give back")
@@ -477,13 +482,13 @@ class Session:
         `at_work`: tokens of holds whose threads cannot be stopped. They are left to expire, like those of a lost session, and all
         else that the session has is released piece by piece."""
         is_at_work = not self._holds.keys().isdisjoint(at_work)
-        releases = []
+        releases: list[Request] = []
         for token, grant in self._holds.items():
             if token not in at_work and grant._outcome is not None:
-                request = session_requests.release(self.id, token, grant._outcome)
+                request = bodies.ReleaseBody(token, self.id, grant._outcome)
                 self._unacknowledged.outcomes[token] = request
             elif token not in at_work and is_at_work:
-                releases.append(session_requests.release(self.id, token))
+                releases.append(bodies.ReleaseBody(token, self.id))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
         if is_at_work:
             return await self._try_all(releases + self._unacknowledged.requests(), seconds)
@@ -515,7 +520,7 @@ class Session:
 
     def end_if_gone(self, answer: Answer) -> None:
         """End it locally if the cluster says that it has ended."""
-        code = answer.body.get("code")
+        code = answer.code
         if code in SESSION_GONE_CODES:
             self.end(f"the cluster ended the session ({code})", close=False)
 
@@ -524,7 +529,7 @@ class Session:
         give_up_at = self._clock.now() + seconds
         if not await self._try_all(self._unacknowledged.before_close(), seconds):
             return False
-        return await self._try(session_requests.close(self.id), give_up_at - self._clock.now())
+        return await self._try(CloseBody(self.id), give_up_at - self._clock.now())
 
     async def _try_all(self, requests: list[Request], seconds: float) -> bool:
         """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
@@ -542,7 +547,7 @@ class Session:
         except (Unreachable, UnknownOutcome) as error:
             log.warning("the session is left to end by itself: %s", error)
             return False
-        return answer.status < 400 or answer.body.get("code") in OVER_CODES
+        return answer.code is None or answer.code in OVER_CODES
 
     def run_out(self) -> None:
         """The lease has ended by this client's own clock."""

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.connection.requester import SESSION_GONE_CODES, refusal
+from holdfast.protocol import bodies
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease_keeper import try_elsewhere
 
 if TYPE_CHECKING:
-    from holdfast.connection.http import Request
     from holdfast.connection.requester import Requester
+    from holdfast.protocol.requests import Request
     from holdfast.runtime.background import Chores
     from holdfast.sessions.lease import Lease, RequestIds
     from holdfast.sessions.lease_keeper import SessionPort
@@ -38,7 +39,7 @@ class Unacknowledged:
         self._requester = requester
         self._lease = lease
         self._ids = ids
-        self._releases: list[Request] = []
+        self._releases: list[bodies.ReleaseBody] = []
         self.outcomes: dict[int, Request] = {}
         """Releases with an outcome, by token, from before they are sent. Closing the session first would make them clean ends."""
 
@@ -53,17 +54,15 @@ class Unacknowledged:
 
     def requests(self) -> list[Request]:
         """All of them, for who cannot close the session to the same effect."""
-        plain = [each for each in self._releases if "outcome" not in (each.body or ())]
-        return plain + self.before_close()
+        plain = [each for each in self._releases if each.outcome is None]
+        return [*plain, *self.before_close()]
 
     def before_close(self) -> list[Request]:
         """Return the requests that must precede a close, because the close would record their holds as finished work."""
-        cancels = [
-            session_requests.cancel(self._session.id, each) for each in self._ids.unsettled()
-        ]
+        cancels = [bodies.CancelBody(self._session.id, each) for each in self._ids.unsettled()]
         return [*self.outcomes.values(), *cancels]
 
-    def release(self, request: Request) -> None:
+    def release(self, request: bodies.ReleaseBody) -> None:
         """Repeat a release."""
         if not self._session.ended.done():
             self._releases.append(request)
@@ -80,12 +79,12 @@ class Unacknowledged:
             self._chores.spawn(self._acknowledge_forced(token), "acknowledge")
 
     async def _withdraw(self, request_id: int) -> None:
-        await self._repeat(session_requests.cancel(self._session.id, request_id))
+        await self._repeat(bodies.CancelBody(self._session.id, request_id))
         self._ids.settle(request_id)
         self._session.end_if_idle()
 
     async def _acknowledge_forced(self, token: int) -> None:
-        request = session_requests.release(self._session.id, token)
+        request = bodies.ReleaseBody(token, self._session.id)
         # The response is a refusal, `not_held`: that is what acknowledges it. The session's end stops the asking.
         conclusion = await self._requester.ask(request, give_up_at=math.inf)
         self._session.end_if_gone(conclusion.answer)
@@ -93,14 +92,14 @@ class Unacknowledged:
     async def _repeat(self, request: Request) -> None:
         while True:
             answer = await session_requests.ask_with_fallback(self._requester, request, math.inf)
-            if answer.status < 400:
+            if answer.code is None:
                 break
-            log.warning("%s: %s", request.path, refusal(answer))
-            if answer.body.get("code") in OVER_CODES:
+            log.warning("background release or cancel was refused: %s", refusal(answer))
+            if answer.code in OVER_CODES:
                 break
             await try_elsewhere(self._requester, answer, self._lease.ttl)
-        if request in self._releases:
+        if isinstance(request, bodies.ReleaseBody) and request in self._releases:
             self._releases.remove(request)
-            self.outcomes.pop((request.body or {})["token"], None)
+            self.outcomes.pop(request.token, None)
         self._session.end_if_gone(answer)
         self._session.end_if_idle()

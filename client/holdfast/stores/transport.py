@@ -16,15 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.http import Answer
+from holdfast.connection.attempts import Answer, NoAnswer
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.protocol import bodies
-from holdfast.protocol import operations as requests
-from holdfast.protocol.calls import CALLS, as_body
+from holdfast.protocol import bodies, operations
+from holdfast.protocol.calls import CALLS_BY_TYPE, check_field_types
 from holdfast.protocol.problems import Problem, bad_request
+from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.views import closure_view, previous_view
-from holdfast.results import locks as views
+from holdfast.results import locks
 from holdfast.stores.base import Ask, Done, RecordStore, Refusal, Store
 from holdfast.table import (
     PLAIN,
@@ -52,7 +51,7 @@ from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve,
 from holdfast.table.outcomes import Completed, Resolved
 
 if TYPE_CHECKING:
-    from holdfast.connection.http import Request
+    from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast.stores.base import HolderView, LockView
 
@@ -82,14 +81,14 @@ class StoreTransport:
         sent_at = self._clock.now()
         try:
             async with self._clock.timeout(seconds):
-                status, body = await self._call(request)
+                body = await self._call(check_field_types(request))
         except Refusal as refusal:
-            return Answer(wire.HTTP_STATUS[refusal.code], _problem(refusal), sent_at, endpoint)
+            return Answer(_problem(refusal), sent_at, endpoint, refusal.code.value)
         except Problem as problem:
-            return Answer(problem.status, msgspec.to_builtins(problem.body()), sent_at, endpoint)
+            return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
             raise NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s") from error
-        return Answer(status, body, sent_at, endpoint)
+        return Answer(msgspec.to_builtins(body), sent_at, endpoint)
 
     async def aclose(self) -> None:
         """Let go of the store's connections."""
@@ -97,19 +96,16 @@ class StoreTransport:
             self._is_closed = True
             await self._store.aclose()
 
-    async def _call(self, request: Request) -> tuple[int, dict[str, Any]]:
-        store, body = self._store, request.body or {}
-        call = CALLS.get(request.path)
-        if call is not None:
-            operation = call.operation(as_body(body, call.body), _no_session, LIMITS)
-            outcome = await self._act(operation)
-            return call.status, msgspec.to_builtins(call.answer(outcome))
-        if request.path == f"{wire.API_PREFIX}/locks/read":
-            return 200, await self._read(as_body(body, bodies.ReadBody))
-        if request.path == f"{wire.API_PREFIX}/closed/read":
-            return 200, await self._read_closed(as_body(body, bodies.ClosedReadBody))
-        if request.path == f"{wire.API_PREFIX}/cluster":
-            return 200, cluster_body(store.name, await store.time_ms())
+    async def _call(self, request: Request) -> msgspec.Struct | dict[str, Any]:
+        if (call := CALLS_BY_TYPE.get(type(request))) is not None:
+            return call.answer(await self._act(call.operation(request, _no_session, LIMITS)))
+        match request:
+            case bodies.ReadBody():
+                return await self._read(request)
+            case bodies.ClosedReadBody():
+                return await self._read_closed(request)
+            case StatusBody():
+                return cluster_body(self._store.name, await self._store.time_ms())
         self._lack(OTHERWISE)
 
     async def _act(self, operation: Operation) -> Outcome:
@@ -196,8 +192,8 @@ class StoreTransport:
         )
 
     async def _read(self, body: bodies.ReadBody) -> dict[str, Any]:
-        read = requests.read(body, wire.LIST_LIMIT_MAX)
-        if isinstance(read, requests.ReadOne):
+        read = operations.read(body, wire.LIST_LIMIT_MAX)
+        if isinstance(read, operations.ReadOne):
             return _state(await self._store.read(read.key))
         found = await self._store.locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
@@ -208,11 +204,11 @@ class StoreTransport:
 
     async def _read_closed(self, body: bodies.ClosedReadBody) -> dict[str, Any]:
         store = self._record_store("it has no closed keys to list")
-        read = requests.read_closed(body, wire.LIST_LIMIT_MAX)
+        read = operations.read_closed(body, wire.LIST_LIMIT_MAX)
         found = await store.closures(read.prefix, read.by, read.after, read.limit + 1)
         page = found[: read.limit]
         return {
-            "closed": msgspec.to_builtins([closure_view(each) for each in page]),
+            "closed": [closure_view(each) for each in page],
             "next": page[-1].key if len(found) > read.limit else None,
         }
 
@@ -227,13 +223,13 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {what}. {WHO_HAS_IT}.")
 
 
+def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Answer:
+    return Answer(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
+
+
 def _problem(refusal: Refusal) -> dict[str, Any]:
     code = refusal.code
-    body: dict[str, Any] = {
-        "code": code.value,
-        "status": wire.HTTP_STATUS[code],
-        "detail": refusal.detail,
-    }
+    body: dict[str, Any] = {"code": code.value, "detail": refusal.detail}
     if code is wire.Code.HELD:
         body["holders"] = [_holder(each) for each in refusal.holders]
     return body | refusal.extra
@@ -265,12 +261,12 @@ def _state(lock: LockView) -> dict[str, Any]:
         "holders": [] if lock.holder is None else [_holder(lock.holder)],
         "waiters": waiters,
         "queue_length": lock.queue_length,
-        "closed": None if lock.closed is None else msgspec.to_builtins(closure_view(lock.closed)),
-        "previous": msgspec.to_builtins(previous_view(_previous(lock.previous))),
+        "closed": None if lock.closed is None else closure_view(lock.closed),
+        "previous": previous_view(_previous(lock.previous)),
     }
 
 
-def _previous(told: views.Previous | None) -> Previous | None:
+def _previous(told: locks.Previous | None) -> Previous | None:
     if told is None:
         return None
     ended = cast("Ended", told.ended)

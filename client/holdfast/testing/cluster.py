@@ -20,7 +20,7 @@ from holdfast.options import hooks_of
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START, VirtualClock, VirtualTime
-from holdfast.testing.link import PATHS, Line, Link, Loss
+from holdfast.testing.link import REQUEST_TYPES, Line, Link, Loss
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -263,10 +263,10 @@ class Cluster:
     def _lose(
         self, client: AsyncClient | Client | None, call: Call, what: What, times: int
     ) -> None:
-        if call not in PATHS:
-            raise ValueError(f"a call is one of {', '.join(PATHS)}; not {call!r}")
+        if call not in REQUEST_TYPES:
+            raise ValueError(f"a call is one of {', '.join(REQUEST_TYPES)}; not {call!r}")
         line = None if client is None else self._line(client)
-        self._losses += [Loss(PATHS[call], what, line)] * times
+        self._losses += [Loss(REQUEST_TYPES[call], what, line)] * times
 
     def _instants(self, seconds: float) -> Iterable[float]:
         """The awaited instants, in order, and then the end. Each is looked up after the tasks of the previous one have run,

@@ -9,17 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
-from holdfast import wire
-from holdfast.connection.http import NoAnswer, Transport
-from holdfast.connection.streams import Feeding, Streaming
+from holdfast.connection.attempts import EventTransport, NoAnswer
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import CloseBody, RenewBody
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from holdfast.connection.http import Answer, Request
-    from holdfast.connection.streams import Feed, Stream
+    from holdfast.connection.attempts import Answer, Feed, Stream
+    from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.testing.clock import VirtualClock
 
@@ -29,16 +27,16 @@ Call = Literal[
 
 What = Literal["request", "reply"]
 
-PATHS: Final[dict[Call, str]] = {
-    "open": f"{wire.API_PREFIX}/sessions",
-    "renew": f"{wire.API_PREFIX}/sessions/renew",
-    "close": f"{wire.API_PREFIX}/sessions/close",
-    "acquire": f"{wire.API_PREFIX}/locks/acquire",
-    "release": f"{wire.API_PREFIX}/locks/release",
-    "cancel": f"{wire.API_PREFIX}/locks/cancel",
-    "complete": f"{wire.API_PREFIX}/locks/complete",
-    "checkpoint": f"{wire.API_PREFIX}/locks/checkpoint",
-    "read": f"{wire.API_PREFIX}/locks/read",
+REQUEST_TYPES: Final[dict[Call, type[Request]]] = {
+    "open": bodies.OpenBody,
+    "renew": RenewBody,
+    "close": CloseBody,
+    "acquire": bodies.AcquireBody,
+    "release": bodies.ReleaseBody,
+    "cancel": bodies.CancelBody,
+    "complete": bodies.CompleteBody,
+    "checkpoint": bodies.CheckpointBody,
+    "read": bodies.ReadBody,
 }
 
 
@@ -46,7 +44,7 @@ PATHS: Final[dict[Call, str]] = {
 class Loss:
     """The next request to `path` over `line` (None: any) is lost, or its reply."""
 
-    path: str
+    request_type: type[Request]
     what: What
     line: Line | None
 
@@ -70,10 +68,10 @@ class Line:
         """What is sent from now on arrives."""
         self.is_cut = False
 
-    def take_loss(self, path: str) -> What | None:
+    def take_loss(self, request_type: type[Request]) -> What | None:
         """What is lost of a request that is being sent."""
         for each in self.losses:
-            if each.path == path and each.line in (None, self):
+            if each.request_type is request_type and each.line in (None, self):
                 self.losses.remove(each)
                 return each.what
         return None
@@ -109,14 +107,10 @@ class Line:
                 loop.call_soon_threadsafe(event.set)
 
 
-class Answering(Transport, Streaming, Feeding, Protocol):
-    """What answers at the other end."""
-
-
 class Link:
     """The transport (the ports `Transport`, `Streaming` and `Feeding`) over a `Line`."""
 
-    def __init__(self, inner: Answering, line: Line) -> None:
+    def __init__(self, inner: EventTransport, line: Line) -> None:
         self._inner = inner
         self._line = line
         self._on_the_way: set[asyncio.Task[Answer]] = set()
@@ -126,7 +120,7 @@ class Link:
         line = self._line
         give_up_at = line.clock.now() + seconds
         await line.clock.sleep_until(line.clock.now())  # a client that stands still sends nothing
-        loss = line.take_loss(request.path)
+        loss = line.take_loss(type(request))
         if line.is_cut:
             return await silence(endpoint, line, give_up_at)
         if loss == "request":
@@ -149,18 +143,16 @@ class Link:
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> LineFeed | None:
+    ) -> LineFeed:
         """As the port says."""
         await self._begin(endpoint, seconds)
         feed = await self._inner.open_feed(endpoint, prefix, after, seconds=seconds)
-        return None if feed is None else LineFeed(feed, endpoint, self._line)
+        return LineFeed(feed, endpoint, self._line)
 
-    async def open_stream(
-        self, endpoint: str, path: str, headers: Mapping[str, str], *, seconds: float
-    ) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
         """As the port says. A stream that has begun comes whole."""
         await self._begin(endpoint, seconds)
-        return await self._inner.open_stream(endpoint, path, headers, seconds=seconds)
+        return await self._inner.open_export(endpoint, after, seconds=seconds)
 
     async def aclose(self) -> None:
         """Let go of what is still on its way."""

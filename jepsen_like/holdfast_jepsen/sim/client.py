@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import msgspec
 
-from holdfast.connection import stream_frames as frames
-from holdfast.connection.http import Answer, NoAnswer, NotSent
+from holdfast.connection import stream_frames
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent
+from holdfast.connection.http import response_from_http
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
 from holdfast_jepsen.sim import redis_front
 from holdfast_jepsen.sim.front import NUMBER
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
     from contextlib import AbstractAsyncContextManager
 
-    from holdfast.connection.http import Request
+    from holdfast.protocol.requests import Request
     from holdfast_jepsen.history import History
     from holdfast_jepsen.sim.gateway import Gateway
     from holdfast_jepsen.sim.rng import Rng
@@ -64,7 +66,7 @@ class ClientClock:
 
 
 class SimTransport:
-    """The port `connection.http.Transport`. `hangs_up`: a caller that gives up closes the connection, as in a plain call always;
+    """The port `Transport`. `hangs_up`: a caller that gives up closes the connection, as in a plain call always;
     else the connection is shared, and nobody tells the node."""
 
     def __init__(
@@ -80,9 +82,9 @@ class SimTransport:
         """One request to one node."""
         body = {
             name: value * self._pace if name in ASKED_MS else value
-            for name, value in (request.body or {}).items()
+            for name, value in request_fields(request).items()
         }
-        entry = frames.entry_of(request.path, body)
+        entry = stream_frames.entry_of(type(request)(**body))
         if entry is not None:
             entry[1] = NUMBER
         sent_at = self._clock.now()
@@ -92,15 +94,17 @@ class SimTransport:
             status, answer = msgspec.json.decode(told)
         else:
             [answered] = msgpack.unpackb(told)
-            status, answer = frames.answer_of(answered, body)
-            found = ToldInFrame(status, self._translated(answer), self.sent(sent_at), endpoint)
+            decoded = stream_frames.answer_of(answered, request, sent_at, endpoint)
+            found = ToldInFrame(
+                self._translated(decoded.body), self.sent(sent_at), endpoint, decoded.code
+            )
             found.entry = answered
             if answered[0] == numbers.ACQUIRE:
                 answered[3] //= self._pace
             elif answered[0] == numbers.REFUSED:
                 answered[3] = self._translated(answered[3])
             return found
-        return Answer(status, self._translated(answer), self.sent(sent_at), endpoint)
+        return response_from_http(status, self._translated(answer), self.sent(sent_at), endpoint)
 
     def sent(self, sent_at: float) -> float:
         """What the library takes for the instant before the request left."""

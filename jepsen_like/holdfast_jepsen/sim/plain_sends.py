@@ -10,9 +10,10 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.http import Answer, NoAnswer, NotSent, Request
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent
 from holdfast.connection.pending_call import Sent
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.requests import Request
 from holdfast_jepsen.workloads import recorder
 
 if TYPE_CHECKING:
@@ -72,12 +73,12 @@ class Sender:
         now = self._clock.now()
         sent = Sent(self, next(self._numbers), now, now + seconds)
         sent.is_wait = entry[0] == numbers.ACQUIRE and entry[5] != 0
-        path, fields = CALLS[entry[0]]
+        request_type, fields = CALLS[entry[0]]
         named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
         body = {name: value for name, value in named if value is not None}
         if isinstance(body.get("key"), tuple):
             body["keys"] = list(body.pop("key"))
-        asking = self._ask(sent, Request("POST", path, body), seconds)
+        asking = self._ask(sent, request_type(**body), seconds)
         self._asking[sent.number] = self.loop.create_task(asking)
         return sent
 

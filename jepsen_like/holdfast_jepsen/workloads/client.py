@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.client import AsyncClient, Ports, Settings
-from holdfast.connection.http import NoAnswer, NotSent, Request
+from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.requester import BUSY_CODES
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
 from holdfast.sessions.lease import deadline_after
@@ -31,7 +31,7 @@ from holdfast_jepsen.workloads.recorder import Recorder
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant
-    from holdfast.connection.http import Transport
+    from holdfast.connection.attempts import Transport
     from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
@@ -225,7 +225,7 @@ class Client:
                 await self._clock.sleep_until(self._clock.now() + EVERY_KEY_PAUSE_SECONDS)
         await library.aclose()
 
-    def observe_requests(self, observer: Callable[[str, str], None]) -> None:
+    def observe_requests(self, observer: Callable[[type, str], None]) -> None:
         """Call `observer(path, phase)` at each request and response of the library."""
         self._recorder.observer = observer
 
@@ -379,14 +379,14 @@ class Client:
         try:
             answer = await self._recorder.attempt(
                 self.rng.choice(self._endpoints),
-                Request("POST", recorder.ACQUIRE, asked),
+                recorder.ACQUIRE(**asked),
                 seconds=seconds,
             )
         except NotSent:
             return self._told_refused(note)
         except NoAnswer:
             return None
-        if answer.status >= 400:
+        if answer.code is not None:
             return self._told_refused(note) if answer.body.get("code") in BUSY_CODES else None
         [granted] = self._recorder.asked.pop(note)
         # The lease began at the grant, and not before the request was sent.
@@ -399,9 +399,7 @@ class Client:
             about = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
-                await library._requester.ask(
-                    Request("POST", recorder.RELEASE, about), give_up_at=give_up_at
-                )
+                await library._requester.ask(recorder.RELEASE(**about), give_up_at=give_up_at)
 
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
 

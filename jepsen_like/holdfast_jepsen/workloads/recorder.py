@@ -16,22 +16,24 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.connection.http import Answer, Endpoints, NotSent, Request, Steering, Telling
-from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
+from holdfast.connection.attempts import Answer, NotSent, Steering, Telling
+from holdfast.connection.http import Endpoints
+from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES, error_status
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, Operation, Seen
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.http import Transport
+    from holdfast.connection.attempts import Transport
     from holdfast_jepsen.history import History
 
-OPEN = f"{wire.API_PREFIX}/sessions"
-RENEW, CLOSE = f"{OPEN}/renew", f"{OPEN}/close"
-LOCKS = f"{wire.API_PREFIX}/locks"
-ACQUIRE, CANCEL = f"{LOCKS}/acquire", f"{LOCKS}/cancel"
-RELEASE, COMPLETE = f"{LOCKS}/release", f"{LOCKS}/complete"
+OPEN, RENEW, CLOSE = bodies.OpenBody, RenewBody, CloseBody
+ACQUIRE, CANCEL = bodies.AcquireBody, bodies.CancelBody
+RELEASE, COMPLETE = bodies.ReleaseBody, bodies.CompleteBody
+
 NANOSECONDS_A_MS = 1_000_000
 DECIDED_AFTER_ALL = frozenset({Code.HELD, Code.ALREADY_DONE, Code.WAIT_TIMEOUT})
 """Refusals of an acquire that are remembered under its request id: they speak of every attempt. What an earlier attempt did before
@@ -82,7 +84,7 @@ class Recorder:
         """Operations that were answered definitely."""
         self.asked: dict[str, list[Operation]] = {}
         """By the user's note (`context=`), the first word of it: what the library asked for the sake of one acquire."""
-        self.observer: Callable[[str, str], None] = lambda path, phase: None
+        self.observer: Callable[[type, str], None] = lambda call, phase: None
         """Called with `request` before each attempt, and with `response` after its answer."""
         self._inner = inner
         self._history = history
@@ -98,13 +100,13 @@ class Recorder:
         """The tokens of attempts, which complete only their first key."""
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        """See `holdfast.connection.http.Transport`."""
+        """See `Transport`."""
         if self.is_over:
             raise NotSent("the process is gone")
         record, sent = self._record_of(request), self._now()
         was_answered = record.operation.returned is not None
         self._before_sending()
-        self.observer(request.path, "request")
+        self.observer(type(request), "request")
         record.open += 1
         try:
             answer = await self._inner.attempt(endpoint, request, seconds=seconds)
@@ -119,21 +121,21 @@ class Recorder:
         if was_answered:
             self._is_asked_in_vain(record)
         self._answered(record, request, answer, sent)
-        self.observer(request.path, "response")
+        self.observer(type(request), "response")
         return answer
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        """See `holdfast.connection.http.Telling`."""
+        """See `Telling`."""
         if isinstance(self._inner, Telling):
             self._inner.tell(session, told)
 
     def tell_no_more(self, session: str) -> None:
-        """See `holdfast.connection.http.Telling`."""
+        """See `Telling`."""
         if isinstance(self._inner, Telling):
             self._inner.tell_no_more(session)
 
     def steer(self, endpoints: Endpoints) -> None:
-        """See `holdfast.connection.http.Steering`."""
+        """See `Steering`."""
         if isinstance(self._inner, Steering):
             self._inner.steer(endpoints)
 
@@ -152,22 +154,22 @@ class Recorder:
             )
 
     def _record_of(self, request: Request) -> _Record:
-        body: Mapping[str, Any] = request.body or {}
-        path, session = request.path, body.get("session")
+        body: Mapping[str, Any] = request_fields(request)
+        call, session = type(request), body.get("session")
         name = body.get("request_id", body.get("token"))
-        if path == ACQUIRE and name is None:
+        if call is ACQUIRE and name is None:
             name = object()  # nobody can ask again for what this acquires
-        about = path, session, name
+        about = call, session, name
         record = self._records.get(about)
         if record is None:
-            record = self._records[about] = _Record(self._operation(path, body))
+            record = self._records[about] = _Record(self._operation(call, body))
         return record
 
-    def _operation(self, path: str, body: Mapping[str, Any]) -> Operation:
+    def _operation(self, call: type, body: Mapping[str, Any]) -> Operation:
         """A new one. Renewals and readings are none; they are not kept."""
         made = Operation(self._process, "end", (), self._ref(str(body.get("session"))), self._now())
-        match path:
-            case _ if path == ACQUIRE:
+        match call:
+            case _ if call is ACQUIRE:
                 made.kind = "acquire"
                 made.keys = (body["key"],) if "key" in body else tuple(body["keys"])
                 made.request = body.get("request_id", 0)
@@ -179,19 +181,19 @@ class Recorder:
                 made.require_clean = body.get("require_clean", False)
                 note = str(body.get("context", "")).partition(" ")[0]
                 self.asked.setdefault(note, []).append(made)
-            case _ if path in (RELEASE, COMPLETE):
-                made.kind = "release" if path == RELEASE else "complete"
+            case _ if call in (RELEASE, COMPLETE):
+                made.kind = "release" if call is RELEASE else "complete"
                 made.token = body["token"]
                 made.keys = self._keys.get(made.token, ())
-                if path == COMPLETE:
+                if call is COMPLETE:
                     closed = made.keys[:1] if made.token in self._attempts else made.keys
                     closed = body.get("keys", closed)
                     made.freed = tuple(key for key in made.keys if key not in closed)
                 made.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
-            case _ if path == CANCEL:
+            case _ if call is CANCEL:
                 made.kind = "cancel"
                 made.request = body["request_id"]
-            case _ if path == CLOSE:
+            case _ if call is CLOSE:
                 pass
             case _:
                 return made
@@ -202,14 +204,14 @@ class Recorder:
 
     def _answered(self, record: _Record, request: Request, answer: Answer, sent: int) -> None:
         code = answer.body.get("code")
-        if answer.status >= 400 and code in BUSY_CODES:
+        if code in BUSY_CODES:
             return
-        if answer.status >= 500 or code == Code.UNKNOWN_OUTCOME:
+        if error_status(answer) >= 500 or code == Code.UNKNOWN_OUTCOME:
             record.may_have = True
             return
-        if code in SESSION_GONE_CODES and request.path != CLOSE:
+        if code in SESSION_GONE_CODES and type(request) is not CLOSE:
             self._told_over(record.operation.session, sent)
-        if request.path in (OPEN, RENEW):
+        if type(request) in (OPEN, RENEW):
             self._leased(request, answer, sent)
             return
         operation = record.operation
@@ -219,16 +221,16 @@ class Recorder:
             return
         operation.returned = self._now()
         self.done += 1
-        if answer.status < 400:
+        if answer.code is None:
             self._succeeded(operation, answer.body)
-            if "attempt" in (request.body or {}):
+            if "attempt" in request_fields(request):
                 self._attempts.add(operation.token)
         elif operation.kind != "end":
             self._refused(record, answer.body)
 
     def _leased(self, request: Request, answer: Answer, sent: int) -> None:
-        if answer.status < 400:
-            body = request.body or {}
+        if answer.code is None:
+            body = request_fields(request)
             # An old session may have been found: what it says remains is all that can be relied on.
             lasts = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
             lease = Lease(self._ref(body["session"]), sent, lasts * self._millisecond_ns)

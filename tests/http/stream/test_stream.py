@@ -18,6 +18,7 @@ from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import connection, endpoint
 from holdfast_coordinator.node.types import Unknown
+from holdfast_jepsen.raw_calls import build_request
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -170,7 +171,7 @@ async def test_a_refusal_is_the_problem_of_the_plain_call(caller, peer, path, bo
     held = {"session": SESSION, "request_id": 100}
     assert (await caller.acquire("held", **held)).status == 200
     plain = await caller.post(path, body)
-    entry = stream_frames.entry_of(path, body)
+    entry = stream_frames.entry_of(build_request(path, body))
     assert entry is not None
     entry[1] = 5
     await peer.say([numbers.RENEW, 4, SESSION], entry)

@@ -71,9 +71,7 @@ class MemoryFeed:
 class MemoryStream:
     """See `streams.Stream`."""
 
-    def __init__(self, status: int, content_type: str, pieces: Iterator[bytes]) -> None:
-        self.status: int = status
-        self.content_type: str = content_type
+    def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = pieces
 
     async def read(self, seconds: float) -> bytes:

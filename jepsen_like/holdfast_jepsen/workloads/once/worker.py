@@ -148,10 +148,10 @@ class Worker:
             self._inject(rng.choice(FAULTS), step, _current_task())
             await asyncio.sleep(0)  # the fault takes effect before the next statement
 
-    def _library_step(self, path: str, phase: str) -> None:
+    def _library_step(self, call: type, phase: str) -> None:
         rng = self._client.rng
-        if path in LIBRARY_CALLS and self._deliveries and rng.chance(self._fault_rate):
-            step, task = f"{LIBRARY_CALLS[path]} {phase}", rng.choice(self._deliveries)
+        if call in LIBRARY_CALLS and self._deliveries and rng.chance(self._fault_rate):
+            step, task = f"{LIBRARY_CALLS[call]} {phase}", rng.choice(self._deliveries)
             self._inject(rng.choice(INTERRUPTIONS), step, task)
 
     def _inject(self, kind: str, step: str, task: asyncio.Task[Any]) -> None:

@@ -1,0 +1,29 @@
+"""The URL path of each request type, shared by the HTTP client and the HTTP server."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol import bodies, requests
+from holdfast.wire import API_PREFIX
+
+PATHS: Final[dict[type[requests.Request], str]] = {
+    bodies.OpenBody: f"{API_PREFIX}/sessions",
+    requests.RenewBody: f"{API_PREFIX}/sessions/renew",
+    requests.CloseBody: f"{API_PREFIX}/sessions/close",
+    bodies.AcquireBody: f"{API_PREFIX}/locks/acquire",
+    bodies.ReleaseBody: f"{API_PREFIX}/locks/release",
+    bodies.CompleteBody: f"{API_PREFIX}/locks/complete",
+    bodies.CheckpointBody: f"{API_PREFIX}/locks/checkpoint",
+    bodies.CancelBody: f"{API_PREFIX}/locks/cancel",
+    bodies.ForceReleaseBody: f"{API_PREFIX}/locks/force-release",
+    bodies.ResolveBody: f"{API_PREFIX}/locks/resolve",
+    bodies.LateWriteBody: f"{API_PREFIX}/locks/late-write",
+    bodies.ReadBody: f"{API_PREFIX}/locks/read",
+    bodies.ExplainBody: f"{API_PREFIX}/locks/explain",
+    bodies.ClosedReadBody: f"{API_PREFIX}/closed/read",
+    bodies.HistoryBody: f"{API_PREFIX}/history/read",
+    requests.StatusBody: f"{API_PREFIX}/cluster",
+    requests.NodeReportBody: f"{API_PREFIX}/cluster/node",
+}
+"""URL paths by request type. Every request with fields is a POST, even a read, so that keys stay out of access logs."""

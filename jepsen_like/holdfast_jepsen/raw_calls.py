@@ -1,0 +1,53 @@
+"""Single attempts on any transport, written in the terms of the HTTP API, so that one test holds every store to that contract."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from holdfast.connection.requester import error_status
+from holdfast.protocol.bodies import Decoder
+from holdfast.protocol.calls import CALLS
+from holdfast.protocol.problems import Problem
+from holdfast.protocol.routes import PATHS
+from holdfast.wire import API_PREFIX
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from holdfast.connection.attempts import Transport
+    from holdfast.protocol.requests import Request
+
+_TYPES: Final = {path: request_type for request_type, path in PATHS.items()}
+
+
+class RawResponse(NamedTuple):
+    """A response with the status that the HTTP API gives it."""
+
+    status: int
+    body: Mapping[str, Any]
+
+
+def build_request(path: str, body: Mapping[str, Any]) -> Request:
+    """Build the typed request for a full URL path, without validating its values."""
+    return _TYPES[path](**body)
+
+
+async def raw_call(
+    transport: Transport, endpoint: str, path: str, body: Mapping[str, Any], seconds: float
+) -> RawResponse:
+    """Make one attempt of the call at `path`, which omits the API prefix."""
+    path = API_PREFIX + path
+    try:
+        request = build_request(path, body)
+    except TypeError:
+        # A typed request cannot have a missing or unknown field. Only a node's decoder meets such a body.
+        try:
+            request = Decoder(_TYPES[path]).decode(msgspec.json.encode(body), msgpack=False)
+        except Problem as problem:
+            return RawResponse(problem.status, msgspec.to_builtins(problem.body()))
+    response = await transport.attempt(endpoint, request, seconds=seconds)
+    if response.code is not None:
+        return RawResponse(error_status(response), response.body)
+    return RawResponse(CALLS[path].status if path in CALLS else 200, response.body)

@@ -1,0 +1,138 @@
+"""The fast path of a session (`Requester.send`) sends the same entries and returns the same results as the general path."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+import msgspec
+import pytest
+
+import holdfast
+from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.connection import stream_frames
+from holdfast.connection.attempts import Answer, NoAnswer, NotSent
+from holdfast.connection.pending_call import Sent
+from holdfast.lock import Lock
+from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import Request, request_fields
+from holdfast.protocol.stream_wire import ACQUIRE, CLOSE, COMPLETE, OPEN, REFUSED, RELEASE
+
+GRANT_FIELDS = [*(name for name in holdfast.Grant.__slots__ if name[0] != "_"), "_recovering"]
+FIRST_REPLIES = (
+    None,
+    NotSent("connection refused"),
+    NoAnswer("connection reset"),
+    *(
+        [REFUSED, 0, status, {"code": code}]
+        for status, code in ((409, "held"), (409, "not_held"), (504, "unknown_outcome"))
+    ),
+)
+
+
+class ScriptedNode:
+    """A transport and its stream in one. `first` replaces the first reply to an operation."""
+
+    endpoint = "a"
+
+    def __init__(self, clock: Any, grant: list[Any], first: dict[int, Any], *, fast: bool) -> None:
+        self.connections = {"a": self, "b": self} if fast else None
+        self.entries: list[Any] = []
+        self.plain: list[dict[str, Any]] = []
+        self.fast_operations: list[int] = []
+        self._clock, self._first = clock, first
+        self._replies = {OPEN: [10_000, 10_000], CLOSE: [[]], ACQUIRE: [7, 20_000, 7, 2, *grant]}
+
+    def _reply(self, entry: list[Any]) -> Any:
+        self.entries.append(msgspec.msgpack.decode(msgspec.msgpack.encode(entry)))
+        kind = entry[0]
+        return self._first.pop(kind, None) or [kind, 0, *self._replies.get(kind, [1])]
+
+    def send(self, entry: list[Any], seconds: float) -> Sent:
+        self.fast_operations.append(entry[0])
+        call = Sent(self, 0, self._clock.now(), self._clock.now() + seconds)
+        call.future.set_result(self._reply(entry))
+        return call
+
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+        entry = stream_frames.entry_of(request)
+        if entry is None:
+            self.plain.append(request_fields(request))
+        reply = self._reply(entry or [ACQUIRE])
+        if isinstance(reply, Exception):
+            raise reply
+        return stream_frames.answer_of(reply, request, self._clock.now(), endpoint)
+
+    def forget(self, sent: Sent) -> None:
+        assert sent.future.done()
+
+    async def aclose(self) -> None:
+        self.connections = None
+
+    async def run(self, keys: tuple[str, ...], options: LockOptions) -> list[object]:
+        """Run one cycle that releases and one that completes, and return all that the caller sees."""
+        seen: list[object] = []
+        ports = Ports(self._clock, lambda: 0.0, lambda: "s" * 16, self)
+        async with AsyncClient(Settings(("a", "b")), ports) as client:
+            for completes in (False, True):
+                try:
+                    lock: Lock[Any] = Lock(client, keys, options)
+                    async with lock as grant:
+                        seen += [grant.remaining(), *(getattr(grant, f) for f in GRANT_FIELDS)]
+                        if completes:
+                            seen.append(await grant._session.complete(grant, "r", 1_000, None))
+                except holdfast.HoldfastError as error:
+                    seen.append((type(error), str(error)))
+                await asyncio.sleep(0)  # one turn for a release that is retried in the background
+        return seen
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        DEFAULTS,
+        LockOptions(wait=5, context="note"),
+        AttemptOptions(wait=60, recover=True, digest="d"),
+    ],
+)
+@pytest.mark.parametrize(
+    "grant",
+    [
+        [[None]],
+        [[[3, "expired"]], [[3, "half done"]]],
+        [[[3, "forced", 4, True]], [None]],
+        [[[3, "released", None, False, True]], [None], 3],
+        [[None, [3, "expired"]], [None, [3, "half done"]]],
+    ],
+)
+async def test_both_paths_agree(clock: Any, options: LockOptions, grant: list[Any]) -> None:
+    """For every shape of a grant, and every kind of first reply to each operation."""
+    keys = ("k", "l")[: len(grant[0])]
+    for kind, reply in itertools.product((ACQUIRE, RELEASE, COMPLETE), FIRST_REPLIES):
+        fast = ScriptedNode(clock, grant, {kind: reply}, fast=True)
+        general = ScriptedNode(clock, grant, {kind: reply}, fast=False)
+        assert await fast.run(keys, options) == await general.run(keys, options)
+        assert fast.entries == general.entries
+        assert kind in fast.fast_operations
+
+
+@pytest.mark.parametrize("attempt", [False, True])
+async def test_an_added_option_reaches_the_node(
+    clock: Any, monkeypatch: pytest.MonkeyPatch, attempt: bool
+) -> None:
+    """Neither the fast path nor the stream encoder knows the new field, so the request is sent as plain HTTP."""
+
+    class PriorityBody(bodies.AcquireBody, frozen=True):
+        priority: int = 0
+
+    layouts, body = stream_frames._LAYOUTS, LockOptions.body
+    monkeypatch.setitem(layouts, PriorityBody, layouts[bodies.AcquireBody])
+    monkeypatch.setattr(bodies, "AcquireBody", PriorityBody)
+    monkeypatch.setattr(LockOptions, "body", lambda self: body(self) | {"priority": 3})
+    node = ScriptedNode(clock, [[None]], {}, fast=True)
+    await node.run(("k",), AttemptOptions(digest="d") if attempt else LockOptions())
+    assert [each["priority"] for each in node.plain] == [3, 3]
+    assert ACQUIRE not in node.fast_operations
+    assert stream_frames.entry_of(PriorityBody("k", session="s", request_id=1)) is not None
