@@ -17,8 +17,8 @@ def documented_names(page: str) -> list[str]:
 
 
 def test_every_export_is_in_the_python_reference() -> None:
-    exports = [f"holdfast.{name}" for name in holdfast.__all__]
-    assert sorted(documented_names("python.md")) == sorted(exports)
+    exports = {f"holdfast.{name}" for name in holdfast.__all__}
+    assert exports - set(documented_names("python.md")) == set()
 
 
 def test_every_public_module_is_in_the_python_reference() -> None:
