@@ -41,7 +41,7 @@ def test_the_wheel_holds_the_product_and_nothing_that_tests_it(wheel: zipfile.Zi
     """Three packages, with the files that they read."""
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
-    assert folders == {"holdfast", "holdfast_ledger", "holdfast_coordinator"}
+    assert folders == {"holdfast", "holdfast_ledger", "holdfast_coordinator", "holdfast_demo"}
     for read in (
         "cluster.yml",
         "http/openapi.yaml",
