@@ -1,1 +1,1 @@
-"""Holdfast's coordinator: a replicated lock table, one node of three or more."""
+"""The Holdfast server: one node of a lock service replicated with Raft."""

@@ -1,8 +1,8 @@
-"""`access` of cluster.yml: who may call, how callers prove their identity, and what each may do with which keys.
+"""Client identities, credentials and permissions from the `access` section of cluster.yml.
 
-Rule: pure, and the same on every node. So any node decides about any call by itself, and nothing is replicated. Credentials are
-stored only as SHA-256 digests, so nobody can call with what is in the file. Everything that is not granted is refused; there are
-no rules that forbid. Not known here: HTTP, and which call needs which right (`http/auth/rights.py`).
+The rules are pure and identical on every node, so each node authorizes requests by itself. Bearer tokens are stored
+only as SHA-256 digests. Anything not granted is denied; there are no deny rules. `http/auth` maps requests to the
+rights that they need.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 IDENTITIES_MAX: Final = 1_000
-"""One for each kind of worker, not for each worker; a file with more is made by a program that should make fewer."""
+"""Maximum number of configured identities; one is needed per kind of worker, not per worker."""
 
 PREFIXES_MAX: Final = 64
-"""Of one identity and right. A listing looks into each of them in turn."""
+"""Maximum number of key prefixes per identity and right, since a listing scans each prefix in turn."""
 
 DIGESTS_MAX: Final = 4
-"""Of one identity: the old credential and the new one while they are changed, and as many again for a mistake."""
+"""Maximum number of bearer tokens per identity: the old and the new one during rotation, and two spare."""
 
 CERTIFICATE_NAMES_MAX: Final = 16
-"""Certificate names of one identity."""
+"""Maximum number of certificate names per identity."""
 
 _DIGEST_PREFIX_BYTES: Final = 8
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -40,20 +40,23 @@ _DIGEST_PATTERN = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class Right(StrEnum):
-    """What an identity may do."""
+    """A permission that can be granted to a client identity."""
 
     ACQUIRE = "acquire"
-    """Hold locks: sessions, acquire, release, complete, checkpoint. A refusal tells who holds the key."""
+    """Permission to open sessions and to acquire, release, complete and checkpoint locks.
+
+    A rejected acquire reveals the key's holder.
+    """
     READ = "read"
-    """See who holds what and what happened."""
+    """Permission to read lock state and history."""
     FORCE = "force"
-    """Step in: end the hold of another, open a closed key."""
+    """Permission to release another owner's lock and to reopen a closed key."""
     ADMIN = "admin"
-    """Change the cluster itself. Goes with no prefix."""
+    """Permission to administer the cluster; it cannot be limited to key prefixes."""
 
 
 class AccessError(ValueError):
-    """What is written cannot be used. `where` is the path below `access`; `str()` is the reason."""
+    """An invalid setting in the `access` configuration; `where` is its path within that section."""
 
     def __init__(self, where: str, detail: str) -> None:
         super().__init__(detail)
@@ -62,25 +65,28 @@ class AccessError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """An identity that may call. `rights`: to each right the prefixes under which it is granted, sorted, none a prefix of
-    another; `""` is every key. `name` None: everybody, without `access` in cluster.yml."""
+    """An authenticated client and its permissions.
+
+    `rights` maps each right to sorted, non-overlapping key prefixes, where `""` matches every key. `name` is None if
+    access control is disabled.
+    """
 
     name: str | None
     rights: Mapping[Right, tuple[str, ...]]
 
     def has(self, right: Right) -> bool:
-        """For some key at least."""
+        """Return whether this identity has the permission for at least one key."""
         return right in self.rights
 
     def may(self, right: Right, key: str) -> bool:
         return key.startswith(self.rights.get(right, ()))
 
     def may_all(self, right: Right) -> bool:
-        """For every key there can be."""
+        """Return whether this identity has the permission for every possible key."""
         return self.rights.get(right) == ("",)
 
     def within(self, right: Right, prefix: str) -> tuple[str, ...]:
-        """The prefixes that together hold exactly those keys under `prefix` for which the right is granted, in order."""
+        """Return the sorted prefixes that cover exactly the keys under `prefix` for which the permission is granted."""
         granted = self.rights.get(right, ())
         if prefix.startswith(granted):
             return (prefix,)
@@ -88,23 +94,23 @@ class Identity:
 
 
 EVERYBODY: Final = Identity(None, dict.fromkeys(Right, ("",)))
-"""Where no access is set up, everybody may do everything."""
+"""The identity with all permissions that every client gets when access control is disabled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The identities of a cluster, found by what a caller presents."""
+    """The cluster's client identities, indexed by bearer token digest and certificate name."""
 
     identities: tuple[Identity, ...]
     metrics_open: bool = False
-    """`/metrics` asks for no identity."""
+    """Whether `/metrics` is served without authentication."""
     by_digest: Mapping[bytes, tuple[tuple[bytes, Identity], ...]] = field(
         default_factory=dict, repr=False
     )
     by_certificate: Mapping[str, Identity] = field(default_factory=dict, repr=False)
 
     def of_bearer(self, token: bytes) -> Identity | None:
-        """Whose credential this is."""
+        """Return the identity that owns a bearer token, or None."""
         digest = hashlib.sha256(token).digest()
         # How long this takes may tell the first bytes of a digest that is here. They are no help: a credential with a digest
         # that begins like that is as hard to guess as it was, and the digest is compared as a whole in constant time.
@@ -115,7 +121,7 @@ class Access:
         return found
 
     def of_certificate(self, names: Iterable[str]) -> Identity | None:
-        """Whose certificate has these names. None too if they are those of two identities: nobody knows who is meant."""
+        """Return the identity that matches a certificate's names, or None if none or several match."""
         found = {identity.name: identity for name in names if (identity := self._named(name))}
         return next(iter(found.values())) if len(found) == 1 else None
 
@@ -127,24 +133,31 @@ class Access:
 
 
 class GrantFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """One `may` entry in cluster.yml: permissions and the key prefixes that they apply to."""
     rights: list[str]
     prefixes: list[str] | None = None
 
 
 class IdentityFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """One client identity as written in cluster.yml, before validation."""
     name: str
     bearer_sha256: list[str] = []
     certificate_names: list[str] = []
     may: list[GrantFile] = []
+    """Return whether this identity has the permission for `key`."""
 
 
 class AccessFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The `access` section as written in cluster.yml, before validation."""
     identities: list[IdentityFile]
     metrics_open: bool = False
 
 
 def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
-    """`by_certificate`: callers are asked for certificates at all. Raises `AccessError`."""
+    """Validate the `access` configuration and index its identities, or raise `AccessError`.
+
+    `by_certificate` states whether the server requests client certificates.
+    """
     if not configured.identities:
         raise AccessError(
             ".identities", "is empty: nobody could call; leave access out, or add an identity"
@@ -208,7 +221,7 @@ def _parse_identity(where: str, configured: IdentityFile) -> Identity:
 
 
 def _parse_prefixes(where: str, grant: GrantFile) -> list[str]:
-    """No `prefixes`: every key. An empty list or text is a mistake rather than that."""
+    """Validate and return the key prefixes of a permission entry; omitted prefixes mean every key."""
     if grant.prefixes is None:
         return [""]
     if not grant.prefixes:
@@ -221,7 +234,7 @@ def _parse_prefixes(where: str, grant: GrantFile) -> list[str]:
 
 
 def _drop_covered_prefixes(prefixes: Iterable[str]) -> tuple[str, ...]:
-    """Without those that another one holds."""
+    """Return the prefixes in sorted order, without those that a shorter prefix already covers."""
     kept: list[str] = []
     for prefix in sorted(prefixes):
         if not kept or not prefix.startswith(kept[-1]):

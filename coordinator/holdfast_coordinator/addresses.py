@@ -1,14 +1,11 @@
-"""Reads the addresses of the other nodes from cluster.yml again while the node runs, for a node that returns at another address.
+"""Reloads peer addresses from cluster.yml at run time, for a peer that has moved.
 
-    who votes      is in the log (raft/membership/reconfiguration.py); a name is proved by the cluster secret (and its certificate), and belongs
-                   to one data directory (raft/membership/peers.py)
-    address        only where other nodes look for that name
+Addresses do not affect safety. Voting membership is in the Raft log, and a node's name is authenticated by the cluster
+secret and its certificate and is bound to one data directory (`raft/membership`). A wrong address only makes a peer
+unreachable.
 
-So an address does not affect safety; with a wrong one a node is not found. Changes that look like a mistake are refused: an older
-file, two changes at once, a new address of a node that is connected.
-
-Rule: only the addresses of one other node may have changed, and `epoch` is one more than before. Nodes may be added to the file or
-removed from it.
+Likely mistakes are still rejected: a reload may move only one disconnected peer and must increase `epoch` by one. Nodes
+may be added to or removed from the file.
 """
 
 from __future__ import annotations
@@ -23,11 +20,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 NON_RELOADABLE_SETTINGS: Final = ("cluster", "incarnation", "machine_limits", "secret", "data_dir")
-"""What makes a node another node, or a replica that decides differently. Other settings are taken at the next start."""
+"""Settings that must not differ on reload, because they define a node's identity or replicated behaviour.
+
+Changes to other settings take effect at the next start.
+"""
 
 
 class AddressFile:
-    """Fulfils `node_types.AddressBook` for the node `name`."""
+    """A node's source of peer addresses, reloadable from cluster.yml."""
 
     def __init__(self, config: ClusterConfig, name: str, environ: Mapping[str, str]) -> None:
         self._config = config
@@ -36,9 +36,11 @@ class AddressFile:
 
     @property
     def epoch(self) -> int:
+        """The version number of the address configuration in use."""
         return self._config.epoch
 
     def reread(self, connected: frozenset[str]) -> tuple[Moved, ...]:
+        """Reload cluster.yml and return the changed peer addresses, or raise `AdminRefused`."""
         try:
             new = load(self._config.file, self._environ)
         except ConfigError as error:
@@ -52,7 +54,10 @@ class AddressFile:
 def find_address_changes(
     old: ClusterConfig, new: ClusterConfig, me: str, connected: frozenset[str]
 ) -> tuple[Moved, ...]:
-    """What `new` says differently of the other nodes. Raises `AdminRefused` if it may not be taken over."""
+    """Return the peer addresses that differ between two configurations.
+
+    Raises `AdminRefused` if a running node may not apply the change.
+    """
     for name in NON_RELOADABLE_SETTINGS:
         if getattr(old, name) != getattr(new, name):
             raise _conflict_error(new, f"{name} has changed, which needs a restart of the node")

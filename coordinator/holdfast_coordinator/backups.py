@@ -1,11 +1,10 @@
-"""Reads a backup file, and starts a cluster from one: `holdfast backup verify` and `holdfast restore`.
+"""Verifies backup files and restores data directories from them, offline.
 
-    backup   a snapshot file (raft/snapshot/snapshots.py): cluster, index, term, format, length and SHA-256 in its head, then the state of
-             the lock table. Each backup was read back and checked against the invariants of the table before it was sent.
-    restore  the same state in the next incarnation (table/incarnations.py), written into empty directories (raft/storage/seeding.py)
+A backup is a snapshot file: a header (cluster, index, term, format, length, SHA-256) followed by the lock table's
+state. A restore writes that state into empty directories as the cluster's next incarnation.
 
-Rule: what a restore writes depends on the file, cluster.yml and the options alone. So it can be done on each machine separately,
-and nodes that got different ones do not found a cluster together. Offline: no node runs meanwhile.
+The result depends only on the backup, cluster.yml and the options. Each machine can therefore be restored separately,
+and nodes restored from different inputs do not form a cluster.
 """
 
 from __future__ import annotations
@@ -34,36 +33,36 @@ from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import seeding
 
 PROBE_TIMEOUT_SECONDS: Final = 1.0
-"""What a node gets to accept a connection, before it is taken for stopped."""
+"""Connection timeout after which a node is assumed to be stopped."""
 
 _MAXIMUM_LIMIT_VALUES: Final[dict[str, Any]] = {
     each.name: wire.INTEGER_MAX for each in dataclasses.fields(Limits) if type(each.default) is int
 }
 NO_LIMITS: Final = Limits(**_MAXIMUM_LIMIT_VALUES)
-"""For looking at a state without knowing the limits under which it came about."""
+"""Lock table limits at their maximum, for loading a backup whose original limits are unknown."""
 
 
 class BackupError(Exception):
-    """The file is no backup that can be used, or the restore is refused; the text is a sentence. Nothing was started on it."""
+    """A backup file is unusable, or a restore was rejected."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """What was written. Equal on all machines that gave the same restore."""
+    """A summary of a restore, for comparing the result across machines."""
 
     cluster: str
     index: int
     term: int
     sha256: str
     first_token: int
-    """The first grant of the restored cluster has this token or a later one."""
+    """The lowest fencing token that the restored cluster can grant."""
     sessions: int
     holds: int
     directories: dict[str, str]
 
 
 def inspect_backup(path: Path) -> dict[str, Any]:
-    """What a backup says and holds, after a check of every byte and of the state itself. Raises BackupError."""
+    """Verify a backup's checksum and state and return a summary of it, or raise `BackupError`."""
     header, payload = _read_backup(path)
     machine = _load_state_machine(path, payload, NO_LIMITS)
     return {
@@ -86,8 +85,10 @@ def restore(
     keep_holds: bool,
     data_dir: Path | None = None,
 ) -> RestoreResult:
-    """Write the data directories of `nodes` (none: of every node in `config`); `data_dir` replaces the one of the configuration.
-    Raises BackupError, and ConfigError for a node that is not there."""
+    """Write the data directories of `nodes` (all nodes if empty) from a backup.
+
+    `data_dir` overrides the configured directory. Raises `BackupError`, or `ConfigError` for an unknown node.
+    """
     header, payload = _read_backup(path)
     _load_state_machine(path, payload, NO_LIMITS)
     machine = _load_state_machine(path, payload, config.machine_limits)
@@ -102,7 +103,7 @@ def restore(
 def restore_without_backup(
     config: ClusterConfig, nodes: tuple[str, ...], *, data_dir: Path | None = None
 ) -> RestoreResult:
-    """The same without a state: no locks are held, and tokens continue above all previous incarnations."""
+    """Write data directories with no locks and with fencing tokens above all that were granted before."""
     if config.incarnation == 0:
         raise BackupError(
             f"{config.file}: $.incarnation is 0: write one more than ever before, on every machine. (A cluster that never ran "
@@ -146,8 +147,10 @@ def _write_data_directories(
 
 
 def _chown_like_parent(directory: Path) -> None:
-    """Root restores for a node that runs as another user: the folder above belongs to that one. systemd changes no owner below a
-    folder whose own is right."""
+    """Give a directory restored by root, and its files, to the owner of its parent directory.
+
+    The node runs as that user, and systemd does not fix ownership below a directory whose own owner is correct.
+    """
     above = directory.parent.stat()
     if os.geteuid() == 0 != above.st_uid:
         for path in (directory, *directory.iterdir()):
@@ -155,7 +158,7 @@ def _chown_like_parent(directory: Path) -> None:
 
 
 def find_listening_addresses(config: ClusterConfig) -> list[str]:
-    """The addresses of `config` that accept connections: a node there should have been stopped."""
+    """Return the configured node addresses that still accept connections."""
     addresses = [address for node in config.nodes for address in (node.raft, node.http)]
     return [str(each) for each in addresses if _is_listening(each.host, each.port)]
 
@@ -169,7 +172,7 @@ def _is_listening(host: str, port: int) -> bool:
 
 
 def _read_backup(path: Path) -> tuple[snapshots.Header, bytes]:
-    """Who belonged to the old cluster does not matter: cluster.yml names the founders of the next one."""
+    """Read a backup's header and lock state, dropping its membership, which cluster.yml replaces."""
     try:
         header, payload = snapshots.inspect(path)
         return header, unwrap(payload)[1]

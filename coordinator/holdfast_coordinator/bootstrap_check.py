@@ -1,7 +1,7 @@
-"""Whether starting all nodes on this machine would found a new cluster. Checked before any of them runs.
+"""Checks data directories before start-up to find out whether a new cluster can be bootstrapped.
 
-Rule: only directories are read, and nothing is changed. The nodes themselves decide (raft/membership/peers.py): a directory that belongs to
-a cluster ignores `--bootstrap`, and the others refuse a node whose directory was lost.
+The checks only read. The nodes enforce the rules (`raft/membership`): a directory that belongs to a cluster ignores
+`--bootstrap`, and peers reject a node that lost its directory.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from holdfast_coordinator.raft.membership.peers import PEERS_NAME, is_founded
 
 
 def is_new_cluster(config: ClusterConfig) -> bool:
-    """Whether no node's data directory belongs to a cluster yet."""
+    """Return whether no node's data directory belongs to a cluster yet."""
     return not any(is_founded(node.data_dir) for node in config.nodes)
 
 
 def find_startup_deadlock(config: ClusterConfig) -> str | None:
-    """Why a start of all nodes would wait for ever: some directories wait to be admitted by a cluster, and none belongs to one."""
+    """Return an error message if nodes await admission but no cluster exists to admit them, or None."""
     directories = [node.data_dir for node in config.nodes]
     waiting = [each for each in directories if is_awaiting_admission(each)]
     if not waiting or any(is_founded(each) and each not in waiting for each in directories):
@@ -28,7 +28,7 @@ def find_startup_deadlock(config: ClusterConfig) -> str | None:
 
 
 def is_awaiting_admission(directory: Path) -> bool:
-    """Whether it was begun without `--bootstrap`, and no cluster has admitted it."""
+    """Return whether a data directory was created without `--bootstrap` and has not joined a cluster."""
     try:
         line = (directory / PEERS_NAME).read_bytes().rpartition(b" ")[0]
         found = json.loads(line)
@@ -38,7 +38,7 @@ def is_awaiting_admission(directory: Path) -> bool:
 
 
 def format_bootstrap_advice(*directories: Path) -> str:
-    """What to do about directories that wait although there is no cluster."""
+    """Return recovery instructions for data directories mistakenly created without `--bootstrap`."""
     names = ", ".join(map(str, directories))
     return (
         f"Begun without --bootstrap, and waiting to be admitted: {names}. If this cluster never ran, stop all its nodes, remove "
@@ -47,8 +47,10 @@ def format_bootstrap_advice(*directories: Path) -> str:
 
 
 def find_bootstrap_error(config: ClusterConfig, node: str) -> str | None:
-    """Why `--bootstrap` may not begin a cluster here: its tokens would be those of incarnations before. None: it may, or it has no
-    effect, because the directory is in use."""
+    """Return an error message if `--bootstrap` would reissue the fencing tokens of an earlier cluster, or None.
+
+    The flag has no effect on an initialized directory, so it is allowed there.
+    """
     if config.incarnation == 0 or (config.node(node).data_dir / PEERS_NAME).exists():
         return None
     return (

@@ -1,7 +1,6 @@
-"""How many files and sockets this process may open, and how many of them are for callers.
+"""Raises the process's file descriptor limit and caps client connections to fit it.
 
-Rule: callers never use up the descriptors that the node itself needs: for its journal, its peers, the next connection of an
-operator.
+Clients can never exhaust the descriptors that the node needs for its journal, its peers and an operator's connection.
 """
 
 from __future__ import annotations
@@ -14,21 +13,21 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config import HttpLimits
 
 RESERVED: Final = 256
-"""For the journal, snapshots, up to nine peers with a connection each way, what is connecting, and the interpreter."""
+"""File descriptors reserved for the journal, snapshots, connections to up to nine peers, and the interpreter."""
 
 LOW_CONNECTION_LIMIT: Final = 2_000
-"""Connections: less than two clients at their own limit. A node with so few logs a warning."""
+"""The connection limit below which a node logs a warning, since two busy clients could reach it."""
 
 REQUESTED_DESCRIPTORS_MAX: Final = 1 << 20
-"""Where no bound is set: more than `connections_max` is ever likely to be."""
+"""The file descriptor limit to request when the system sets no hard limit."""
 
 
 def raise_limit() -> int:
-    """Let this process have as many descriptors as it is allowed to ask for; so many. (The usual limit of 1,024 is that of programs
-    which use `select`; the one that an administrator sets is the hard one.)
+    """Raise the soft file descriptor limit as far as allowed, and return the new limit.
 
-    macOS says that there is no hard limit, begins with 256, and takes nothing above a bound that it does not tell (10,240, or what
-    `kern.maxfilesperproc` says): so less and less is asked for, until it is taken."""
+    The usual soft limit of 1,024 exists for programs that use `select`. macOS reports no hard limit but rejects values
+    above `kern.maxfilesperproc`, so the request is halved until it succeeds.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return REQUESTED_DESCRIPTORS_MAX
@@ -44,8 +43,11 @@ def raise_limit() -> int:
 
 
 def within(limits: HttpLimits, descriptors: int) -> HttpLimits:
-    """The same limits, with no more connections than there are descriptors for: a process with very few keeps half of them for
-    itself. Where there are fewer connections than wanted, one address gets no more than half of them."""
+    """Return `limits` with the connection limits reduced to fit the available file descriptors.
+
+    A process with very few descriptors keeps half for itself. After a reduction, one client address gets at most half
+    of the connections.
+    """
     room = max(1, descriptors - min(RESERVED, descriptors // 2))
     if limits.connections_max <= room:
         return limits

@@ -1,7 +1,7 @@
-"""What `holdfast journal verify` and `dump` show: a node's journal, read offline, with its entries in words.
+"""Reads and decodes a node's journal offline, for `holdfast journal verify` and `dump`.
 
-Rule: plain values out, nothing changed on the disk, no node needed. A session's id is a secret of its creator, so only its
-beginning is shown. Keys and owners are shown, because the dump is there to find them.
+Nothing on disk is modified. Session IDs are secret and are truncated; keys and owners are shown, because finding them
+is the purpose of a dump.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ SESSION_CHARS_SHOWN = 6
 
 
 class CorruptJournalError(ValueError):
-    """The journal cannot be read; the text is the sentence with which a node would refuse to start."""
+    """The journal is unreadable; the message is the error that a node would report at start-up."""
 
 
 def verify(path: Path) -> dict[str, Any]:
-    """What the journal in data directory `path` holds. Raises `CorruptJournalError`."""
+    """Verify the journal in the data directory `path` and return a summary, or raise `CorruptJournalError`."""
     try:
         found = inspect(path)
     except EngineFailure as failure:
@@ -47,7 +47,10 @@ def verify(path: Path) -> dict[str, Any]:
 
 
 def dump(path: Path, first: int | None = None, last: int | None = None) -> Iterator[dict[str, Any]]:
-    """The entries from index `first` to `last`, both included, in order. Raises `CorruptJournalError` before the first one."""
+    """Yield the decoded log entries from index `first` to `last`, inclusive.
+
+    Raises `CorruptJournalError` before the first entry if the journal is unreadable.
+    """
     try:
         entries = inspect(path).entries
     except EngineFailure as failure:

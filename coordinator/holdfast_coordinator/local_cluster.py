@@ -1,7 +1,7 @@
-"""A cluster of real node processes on this machine, for the demo, the benchmarks and the tests.
+"""Runs a cluster of real node processes on loopback ports, for the demo, benchmarks and tests.
 
-Rule: every process that was started here is ended here, by its id. Ports are free ones of loopback. It knows the command line of a
-node and its HTTP readiness, and nothing of what the nodes do.
+Every process started here is stopped here, by its ID. The module uses only a node's command line and readiness
+endpoint.
 """
 
 from __future__ import annotations
@@ -23,22 +23,21 @@ from typing import Final, Self
 import aiohttp
 
 READY_WITHIN_SECONDS: Final = 60.0
-"""Three interpreters that start at once on a small and busy machine, and an election."""
+"""Start-up timeout, long enough for three interpreters and a leader election on a small, busy machine."""
 
 POLL_SECONDS: Final = 0.05
 STOP_WITHIN_SECONDS: Final = 10.0
 PORTS: Final = range(20_000, 32_000)
 PORTS_PER_PROCESS: Final = 400
-"""Enough for a minute of tests; and thirty processes can draw at the same time."""
+"""Size of the port block that each process reserves; enough for a minute of tests, in thirty processes at once."""
 
 
 class LocalClusterError(Exception):
-    """A node did not start or did not become ready; the message ends with what it wrote last."""
+    """A node failed to start or become ready; the message ends with the tail of its log."""
 
 
 class LocalCluster:
-    """`async with LocalCluster(directory) as cluster:` gives a ready cluster. `directory` receives `cluster.yml`, the data and one
-    log file a node. `settings` are more lines for `cluster.yml`."""
+    """A cluster of local node processes, started and stopped as an async context manager."""
 
     def __init__(
         self,
@@ -50,8 +49,16 @@ class LocalCluster:
         redis: bool = False,
         before_start: Callable[[Path], object] = lambda config_path: None,
     ) -> None:
-        """`tls`: how to speak to nodes whose `settings` have http_tls. `redis`: the nodes have a Redis port (`redis`).
-        `before_start` is called with the path of `cluster.yml`, for instance to restore a state."""
+        """Choose ports for a local cluster without starting it.
+
+        Args:
+            directory: Where cluster.yml, the data and one log file per node are written.
+            nodes: The number of nodes.
+            settings: Additional lines for cluster.yml.
+            tls: The client context to use if `settings` enables `http_tls`.
+            redis: Whether each node also listens for Redis clients.
+            before_start: Called with the path of cluster.yml before the start, for example to restore a backup.
+        """
         self._tls = tls
         self._before_start = before_start
         self.directory = directory
@@ -85,49 +92,53 @@ class LocalCluster:
 
     @property
     def config_path(self) -> Path:
+        """The path of the generated cluster.yml."""
         return self.directory / "cluster.yml"
 
     @property
     def endpoints(self) -> str:
+        """The comma-separated URLs of all nodes."""
         return ",".join(self.url(name) for name in self.names)
 
     @property
     def running(self) -> tuple[str, ...]:
+        """The names of the nodes that have been started and not stopped."""
         return tuple(name for name in self.names if name in self._processes)
 
     def url(self, name: str) -> str:
+        """Return a node's HTTP base URL."""
         return f"{'http' if self._tls is None else 'https'}://{self._http[name]}"
 
     def pid(self, name: str) -> int:
+        """Return a running node's process ID."""
         return self._processes[name].pid
 
     async def kill(self, name: str, number: Signals = Signals.SIGKILL) -> None:
-        """End one node with a signal and wait until it is gone."""
+        """Terminate a node with a signal and wait for it to exit."""
         process = self._processes.pop(name)
         process.send_signal(number)
         await process.wait()
 
     async def ended(self, name: str) -> int:
-        """Wait until a node ends by itself; its exit code (negative: a signal)."""
+        """Wait for a node to exit by itself and return its exit status (negative for a signal)."""
         status = await self._processes[name].wait()
         del self._processes[name]
         return status
 
     def signal(self, name: str, number: Signals) -> None:
-        """Send a signal that does not end a node, such as SIGSTOP and SIGCONT."""
+        """Send a node a non-fatal signal, such as SIGSTOP or SIGCONT."""
         self._processes[name].send_signal(number)
 
     async def start(self, *names: str) -> None:
-        """Start nodes that are not running, and wait until each is ready. (A majority must be running then.)"""
+        """Start stopped nodes and wait until they are ready, which requires a quorum."""
         await self._start(names)
 
     async def start_unready(self, name: str, *options: str) -> None:
-        """Start a node that may have to wait: for the others, or to be admitted."""
+        """Start a node without waiting for it to become ready."""
         await self._spawn(name, *options)
 
     def move(self, name: str, epoch: int) -> None:
-        """Write other addresses for a node, which does not run, and this epoch into `cluster.yml`. The running nodes are not
-        notified."""
+        """Assign new ports to a stopped node and write them and `epoch` to cluster.yml, without notifying its peers."""
         http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
         text = self.config_path.read_text()
         text = text.replace(self._http[name], http).replace(self._raft[name], raft)
@@ -136,7 +147,7 @@ class LocalCluster:
         self._http[name], self._raft[name] = http, raft
 
     def write_another(self, name: str) -> None:
-        """Write one more node into `cluster.yml`. It can be started, and joins with `holdfast members add`."""
+        """Add a node to cluster.yml, so that it can be started and joined with `holdfast members add`."""
         http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
         self.names, self._http[name], self._raft[name] = (*self.names, name), http, raft
         lines = self.config_path.read_text().splitlines()
@@ -145,10 +156,11 @@ class LocalCluster:
         self.config_path.write_text("\n".join([*lines, ""]))
 
     def log(self, name: str) -> str:
-        """What a node has written so far, over all its lives."""
+        """Return a node's complete log output, across restarts."""
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def data_dir(self, name: str) -> Path:
+        """Return the path of a node's data directory."""
         return self.directory / "data" / name
 
     async def _start(self, names: Iterable[str], *options: str) -> None:
@@ -157,7 +169,7 @@ class LocalCluster:
         await asyncio.gather(*(self.wait_ready(name) for name in names))
 
     async def stop(self) -> None:
-        """SIGTERM to all, and SIGKILL to those that do not end in time."""
+        """Stop all nodes with SIGTERM, and kill those that do not exit in time."""
         processes = list(self._processes.values())
         self._processes.clear()
         for process in processes:
@@ -172,7 +184,7 @@ class LocalCluster:
                 await process.wait()
 
     async def wait_ready(self, name: str) -> None:
-        """Returns when `/readyz` answers 200. Raises LocalClusterError if the process ends or takes too long."""
+        """Wait until a node's `/readyz` returns 200; raise `LocalClusterError` if it exits or times out."""
         process = self._processes[name]
         timeout = aiohttp.ClientTimeout(total=2)
         connector = aiohttp.TCPConnector(ssl=True if self._tls is None else self._tls)
@@ -225,8 +237,10 @@ class LocalCluster:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that are free now and are drawn by no other process (see `_candidate_ports`), all different, and out of reach of
-    outgoing connections: the system gives those ports from 32768 on, also the one of a node that is down for the moment."""
+    """Return `count` distinct free loopback ports from the block reserved for this process.
+
+    They lie below the ephemeral range (32768 and up), so an outgoing connection cannot take the port of a stopped node.
+    """
     found: list[int] = []
     for port in _candidate_ports():
         if len(found) == count:
@@ -238,13 +252,16 @@ def free_ports(count: int) -> list[int]:
 
 
 _port_cycles_by_pid: dict[int, Iterator[int]] = {}
-"""By process id, because a forked child has a copy of it."""
+"""Iterators over the reserved port blocks, keyed by process ID so that a forked child reserves its own."""
 
 
 def _candidate_ports() -> Iterable[int]:
-    """Between the drawing of a port and the start of its server the port is free, so another process could draw it as well.
-    Therefore each process has a block of its own. It binds the first port of the block for UDP, and the system releases that when
-    the process ends. The ports of a block come in turn, so that the port of a stopped node is not drawn again at once."""
+    """Return the ports that this process may allocate, reserving a block on first use.
+
+    A chosen port stays unbound until its server starts, so another process could choose it too. Each process therefore
+    reserves a block by binding the block's first port for UDP until it exits. Ports rotate, so that a stopped node's
+    port is not reused at once.
+    """
     if os.getpid() not in _port_cycles_by_pid:
         block = _reserve_port_block()
         if block is None:  # more processes than blocks

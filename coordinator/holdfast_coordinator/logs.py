@@ -1,8 +1,7 @@
-"""The log of a node: one line for each event, to standard error, as JSON for machines or as text for people.
+"""Configures a node's structured logging to standard error, as JSON or text.
 
-Rule: every event has a name, and its cause is a field. Messages of the standard library's loggers (the engine's, asyncio's) are
-written in the same way. Values that a caller has chosen are never logged: no key, no owner, no session (`http` and `node` see to
-that).
+Every event has a name, with its cause in a field. Standard library loggers use the same format. Client-chosen keys,
+owners and sessions are never logged; `http` and `node` ensure that.
 """
 
 from __future__ import annotations
@@ -26,17 +25,22 @@ Level = Literal["debug", "info", "warning", "error"]
 
 
 class LogFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`log` of cluster.yml."""
+    """The `log` section of cluster.yml."""
 
     format: Format = "auto"
-    """`json`: a line of JSON for each event. `console`: for people. `auto`: console on a terminal, else JSON.
-    HOLDFAST_LOG_FORMAT and `serve --log-format` come before it."""
+    """The log format: `json` (one object per line), `console` (text), or `auto` (text on a terminal, else JSON).
+
+    HOLDFAST_LOG_FORMAT and `serve --log-format` override it.
+    """
     level: Level = "info"
-    """Nothing below it is written. `info`: what happens to the cluster. `warning`: what an operator should know."""
+    """The lowest severity that is logged: `info` includes cluster events, `warning` only what needs attention."""
 
 
 def chosen_format(environ: Mapping[str, str], configured: Format) -> Format:
-    """The environment's, if it says one. Raises ValueError for a word that is none."""
+    """Return the log format from the environment if set, else the configured one.
+
+    Raises ValueError for an unknown format.
+    """
     override = environ.get(ENV_FORMAT)
     if override is None:
         return configured
@@ -47,7 +51,10 @@ def chosen_format(environ: Mapping[str, str], configured: Format) -> Format:
 
 
 def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> None:
-    """From now on everything goes to `stream` (standard error), with the node's name in it. Once, in a process that is a node."""
+    """Send all logging to `stream` (default: standard error), tagged with the node's name.
+
+    Call it once per node process.
+    """
     stream = stream or sys.stderr
     level = logging.getLevelNamesMapping()[settings.level.upper()]
     as_text = settings.format == "console" or (settings.format == "auto" and stream.isatty())
@@ -95,7 +102,7 @@ def _make_node_name_processor(node: str) -> Any:
 
 
 def _escape_values(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Reasons and names are what callers wrote, and this is read in a terminal. (JSON escapes by itself.)"""
+    """Escape control characters in a log event's strings, since client-supplied text may reach a terminal."""
     return {
         name: escaped(value) if isinstance(value, str) and name not in _TRACEBACK_FIELDS else value
         for name, value in event.items()
@@ -103,4 +110,4 @@ def _escape_values(logger: Any, method: str, event: dict[str, Any]) -> dict[str,
 
 
 _TRACEBACK_FIELDS: Final = frozenset({"exception", "traceback"})
-"""Text of several lines, in which no caller's text is."""
+"""Log fields that hold multi-line tracebacks without client text and are left unescaped."""

@@ -1,7 +1,6 @@
-"""Whether other machines can reach the addresses on which this node listens.
+"""Detects listen addresses that other machines cannot reach because they resolve to loopback.
 
-Rule: only names are looked up here, as the sockets did a moment before. What comes of it is a warning: a cluster on one machine may
-be meant.
+The result is only a warning, since a single-machine cluster may be intended.
 """
 
 from __future__ import annotations
@@ -16,8 +15,10 @@ if TYPE_CHECKING:
 
 
 async def only_here(node: NodeConfig) -> list[Address]:
-    """The addresses of `node` whose names are those of loopback on this machine. Debian writes a machine's own name into its
-    /etc/hosts so, as 127.0.1.1."""
+    """Return the node's addresses whose host names resolve to loopback on this machine.
+
+    Debian, for example, maps the machine's own name to 127.0.1.1 in /etc/hosts.
+    """
     return [
         address
         for address in (node.http, node.raft, node.redis)

@@ -1,6 +1,6 @@
-"""One node as a process: configuration in, sockets and signals around, an exit code out.
+"""Runs one node as a process, from start-up to graceful shutdown.
 
-Rule: only this module joins the real clock, the real engine, the real HTTP server and the process.
+This is the only module that wires together the real clock, the Raft engine, the network listeners and signals.
 """
 
 from __future__ import annotations
@@ -43,14 +43,16 @@ from holdfast_coordinator.service_manager import ServiceManager
 log = structlog.get_logger("holdfast.server")
 
 boot_time_ns = boot_ns
-"""It runs on while the machine is suspended, so that a resumed leader knows that time has passed."""
+"""A monotonic clock that keeps counting during system suspend, so that a resumed leader sees the elapsed time."""
 
 LEADERSHIP_TRANSFER_SECONDS = 1.0
-"""A leader that is asked to stop transfers its leadership. If that takes longer, it stops anyway, and the others elect a
-leader."""
+"""Time that a stopping leader allows for transferring leadership before it exits anyway."""
 
 ENGINE_STALL_SECONDS_MAX = 10.0
-"""A driver that makes no round for so long hangs: even a state that is taken over comes in pieces of milliseconds."""
+"""Time without progress after which the Raft engine's loop is considered hung.
+
+Even installing a snapshot proceeds in steps of milliseconds.
+"""
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -58,9 +60,12 @@ EXIT_CONFIGURATION = 2
 
 
 def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
-    """Serve `node` until SIGTERM or SIGINT. Returns 0 after an orderly end, 1 when the node had to stop by itself, 2 when it could
-    not start (an address in use, a directory that is not its own); the reason is one sentence on standard error. `bootstrap`: a
-    data directory that is new founds the cluster together with those of all other nodes, instead of waiting to be admitted."""
+    """Run a node until SIGTERM or SIGINT, and return the process exit code.
+
+    The code is 0 after a graceful stop, 1 after a fatal error, and 2 if the node could not start; the reason is on
+    standard error. With `bootstrap`, a new data directory forms a new cluster with its peers instead of waiting to be
+    admitted.
+    """
     logs.configure(config.log, node)
     manager = ServiceManager.of(os.environ, os.getpid())
     Collector().install()
@@ -146,7 +151,7 @@ async def _start_redis(
     http: HttpServer,
     certificate: ServerCertificate | None,
 ) -> RedisServer | None:
-    """Listen for clients of Redis, if the configuration says where. Raises `RedisFailure`."""
+    """Start the listener for Redis clients if one is configured, or raise `RedisFailure`."""
     address = config.node(name).redis
     if address is None:
         return None
@@ -167,7 +172,10 @@ async def _start_redis(
 
 
 def is_alive(node: Node, engine: Engine) -> bool:
-    """Whether everything that has to turn does. A node without a leader is alive: to restart it would help nobody."""
+    """Return whether the node's Raft engine and background tasks are still making progress.
+
+    A node without a leader counts as alive, because a restart would not help.
+    """
     return (
         not engine.failed.done()
         and node.keeps_house
@@ -176,7 +184,7 @@ def is_alive(node: Node, engine: Engine) -> bool:
 
 
 def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> tuple[Node, Engine]:
-    """The node `name` of `config` on its real engine and clock; nothing is started."""
+    """Create a node and its Raft engine from the configuration, without starting them."""
     secret = config.secret.reveal()
     highest = config.format_level_max
     levels = Levels(highest=highest, held=highest < HIGHEST)
@@ -227,7 +235,7 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
 
 
 def wall_time_ms() -> int:
-    """Unix milliseconds, for people who read the event log. It jumps, and decides nothing."""
+    """Return Unix time in milliseconds, used only for timestamps in the event log."""
     return time.time_ns() // 1_000_000
 
 

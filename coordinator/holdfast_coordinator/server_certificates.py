@@ -1,8 +1,8 @@
-"""The certificate of the HTTP side: `http_tls` of cluster.yml, from files to one TLS context, tested first.
+"""Loads and validates the HTTPS server certificate (`http_tls` in cluster.yml).
 
-Rule: as in `certificates.py`, a certificate that every caller would refuse is refused here, with the file and the reason; TLS 1.3
-only, and no session is resumed. Unlike there, callers are not nodes: any CA that they trust may have signed the certificate, and
-they need certificates only if `ca` says who signs them. Not known here: sockets, and the identity of a certificate.
+A certificate that every client would reject is rejected at load time, with the file and the reason. Only TLS 1.3 is
+allowed, without session resumption. Unlike a Raft certificate, it may be signed by any CA that the clients trust.
+Client certificates are requested only if `ca` is set.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 def load(files: ServerFiles) -> ssl.SSLContext:
-    """Read the files and try them out. Raises `CertificateError`."""
+    """Create the server's TLS context and test it with a handshake, or raise `CertificateError`."""
     text = read_pem("certificate", files.certificate)
     read_key(files.key)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -48,13 +48,16 @@ def load(files: ServerFiles) -> ssl.SSLContext:
 
 
 def server_names(files: ServerFiles) -> frozenset[str]:
-    """DNS names and IP addresses for which callers accept the certificate. Raises `CertificateError`."""
+    """Return the DNS names and IP addresses that the server certificate covers, or raise `CertificateError`."""
     return _test_handshake(files, read_pem("certificate", files.certificate))
 
 
 def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) -> list[str]:
-    """What works, and is not as it should be. `host`: where callers find the node, as cluster.yml says. `authorities`: files with
-    those that may have signed the certificate, as far as this machine has them. Call it after `load`."""
+    """Return warnings about a usable but questionable server certificate.
+
+    Call it after `load`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
+    may have signed the certificate.
+    """
     found = key_warnings(files.key)
     known = [read_pem("ca", path) for path in authorities]
     known.append(read_pem("certificate", files.certificate))
@@ -70,16 +73,18 @@ def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) ->
 
 
 class ServerCertificate(Reread[ssl.SSLContext]):
-    """The context for each new connection of a caller, from files that may be replaced."""
+    """The server's TLS context, reloaded for new connections when its files change."""
 
     def __init__(self, files: ServerFiles, node: str) -> None:
-        """Raises `CertificateError`."""
+        """Load the certificate files, or raise `CertificateError`."""
         super().__init__(files.paths, lambda: load(files), f"node {node}, for HTTP,")
 
 
 def _test_handshake(files: ServerFiles, text: str) -> frozenset[str]:
-    """Do a handshake with a test client that trusts exactly this certificate: it checks the dates and the use, not the
-    signature."""
+    """Test the server certificate with an in-memory TLS handshake and return the names that it covers.
+
+    The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.
+    """
     acceptor_context, dialer_context = (ssl.SSLContext(side) for side in SIDES)
     load_chain(acceptor_context, files.certificate, files.key)
     dialer_context.check_hostname = False

@@ -1,8 +1,7 @@
-"""Reports to a service manager such as systemd that this node serves, is alive, or stops (sd_notify(3)).
+"""Reports readiness, liveness and shutdown to a service manager such as systemd (sd_notify(3)).
 
-Rule: one datagram for each message, to the socket that NOTIFY_SOCKET names, and nothing waits for it. The event loop itself sends
-WATCHDOG=1, and only while `is_alive` is true. If the loop hangs, it sends nothing, and the manager kills and restarts the node. A
-node that is not ready still sends it: a node without a majority is alive.
+Each message is one non-blocking datagram to NOTIFY_SOCKET. The event loop itself sends WATCHDOG=1 while `is_alive` is
+true, so the manager restarts a node whose loop hangs. A node without a quorum is alive and keeps sending.
 """
 
 from __future__ import annotations
@@ -16,18 +15,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable, MutableMapping
 
 PINGS_PER_WATCHDOG: Final = 3
-"""Of the time that the manager gives: two may be late (a collection, a snapshot taken over) before the node is killed."""
+"""Pings per watchdog timeout; two may be delayed by garbage collection or a snapshot before the node is killed."""
 
 STATUS_SECONDS: Final = 5.0
-"""How old the line of `systemctl status` may be, where no watchdog asks more often."""
+"""Maximum interval between refreshes of the status line in `systemctl status`."""
 
 STATUS_CHARS_MAX: Final = 200
-"""A line for people, in `systemctl status`."""
+"""Maximum length of the status line in `systemctl status`."""
 
 
 class ServiceManager:
-    """`address`: of a datagram socket, `@` for the abstract namespace; None: there is no manager, and nothing is sent.
-    `watchdog_seconds`: how long it lets a node be silent; None: for ever."""
+    """A sender of readiness and watchdog notifications to systemd.
+
+    `address` is a datagram socket path (`@` for the abstract namespace), or None to send nothing. `watchdog_seconds` is
+    the watchdog timeout, or None if there is none.
+    """
 
     def __init__(self, address: str | None, watchdog_seconds: float | None = None) -> None:
         self._address = address
@@ -39,7 +41,10 @@ class ServiceManager:
 
     @classmethod
     def of(cls, environ: MutableMapping[str, str], pid: int) -> ServiceManager:
-        """The one that started process `pid`. Its variables are taken out of `environ`: no child speaks in this node's name."""
+        """Create the systemd notifier for process `pid` from its environment variables.
+
+        The variables are removed from `environ`, so that child processes cannot send notifications for this node.
+        """
         address = environ.pop("NOTIFY_SOCKET", None)
         microseconds = environ.pop("WATCHDOG_USEC", "")
         meant = environ.pop("WATCHDOG_PID", str(pid)) == str(pid)
@@ -47,14 +52,13 @@ class ServiceManager:
         return cls(address, int(microseconds) / 1e6 if watched else None)
 
     def ready(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
-        """The node serves. From now on the watchdog gets its messages while `is_alive`, and each change of `status` is
-        reported."""
+        """Notify systemd that the node is ready, and start sending watchdog pings and status changes."""
         self._status = _to_status_line(status())
         self._send(f"READY=1\nSTATUS={self._status}")
         self._send_heartbeat(is_alive, status)
 
     def stopping(self) -> None:
-        """The node ends, because it was asked to or had to."""
+        """Notify systemd that the node is shutting down, and stop the watchdog pings."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

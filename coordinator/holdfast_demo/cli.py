@@ -1,4 +1,4 @@
-"""`serve` and `demo`: the commands that run coordinator nodes in this process, or for a while. They need the `server` extra."""
+"""The `holdfast demo` command, registered as a `holdfast.commands` entry point."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.cli.errors import require_extras
 from holdfast.cli.options import json_option
 
 DEMO_WORKERS_MAX: Final = 64
-"""Each is a process of its own, on one machine, beside three nodes."""
+"""Maximum number of demo worker processes, which share one machine with three nodes."""
 
 
 @click.command(short_help="Run payments under faults and compare provider and ledger.")
@@ -57,17 +57,18 @@ def demo(
     ui: bool,
     as_json: bool,
 ) -> None:
-    """Run collects and partial refunds through `once` under faults, and compare the provider's books with the ledger.
+    """Process payments and refunds under injected faults, and compare the provider's records with the ledger.
 
     Starts three nodes, a simulated payment provider and workers in a temporary folder. The provider times out after
     charging, declines, and forgets idempotency keys. Handlers raise, are cancelled and get SIGTERM at every step.
     The leader is killed, and one worker is frozen past its lease.
 
     \b
-    Exit codes: 0 the books agree, and each order happened once, was declined, or is listed as in doubt;
-                1 a check failed (expected with --without-once and --without-fence);
-                2 wrong arguments.
-    """
+    Exit codes:
+      0  the records agree, and each order happened once, was declined, or is listed as in doubt
+      1  a check failed (expected with --without-once and --without-fence)
+      2  invalid arguments
+    """  # noqa: D301 - click reads the backspace
     import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
     from holdfast_demo import run_demo
 

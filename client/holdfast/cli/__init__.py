@@ -1,5 +1,5 @@
-"""The `holdfast` command (extra: `cli`; the commands that start nodes need `server`).
+"""The `holdfast` command line and its client subcommands (extra: `cli`).
 
-Rule: a command parses its arguments, calls, prints, and picks an exit code. Decisions are in the library, in the server, or in a
-small module here that gets its clock and its processes as parameters (`supervisor`, `child`).
+A command parses its arguments, calls the library, prints the result and chooses an exit code. The server and the demo
+add their commands through entry points, so this package imports neither.
 """

@@ -1,4 +1,4 @@
-"""`step-down` and `replace-node`: transfer the leadership, and admit a node that has lost its disk."""
+"""HTTP requests to the cluster administration API, with credentials, retries and failover."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ if TYPE_CHECKING:
 
 
 ADMIN_TIMEOUT_SECONDS: Final = 6.0
-"""More than the nodes themselves wait for a leadership transfer or for a majority."""
+"""Timeout of an admin request; longer than a node waits for a leadership transfer or a quorum."""
 
 FAILOVER_CODES: Final = frozenset({Code.NO_LEADER, Code.OVERLOADED, Code.CONFLICT})
-"""Another node may answer otherwise: this one cannot reach the leader, or does not know the new node yet."""
+"""Error codes after which the request is sent to the next node.
+
+The failing node may be cut off from the leader, or may not know a new member yet.
+"""
 
 LEADER_WAIT_SECONDS: Final = 4.0
-"""So long an operator's request is repeated where no node knows a leader: that of a moment ago may have been removed."""
+"""How long an admin request is retried while the cluster elects a leader."""
 RETRY_INTERVAL_SECONDS: Final = 0.5
 
 
 class AdminRequestError(Exception):
-    """No node did what was asked. The text is the reason of the last one that was asked."""
+    """An admin request that no node carried out, with the last node's reason as its message."""
 
     def __init__(self, message: str, exit_code: int, code: object = None) -> None:
         super().__init__(message)
@@ -38,7 +41,7 @@ class AdminRequestError(Exception):
 
 
 def parse_node_urls(endpoints: str) -> tuple[str, ...]:
-    """Base URLs, as every client reads them. Exits with a sentence for what is none."""
+    """Parse `--endpoints` into the nodes' base URLs, or exit with a usage error."""
     from holdfast.connection.http import parse_endpoints
 
     require_cluster_address(endpoints)
@@ -49,14 +52,14 @@ def parse_node_urls(endpoints: str) -> tuple[str, ...]:
 
 
 def exit_code_for_error(code: object) -> int:
-    """`code`: of a node's problem."""
+    """Return the process exit code for an API error code."""
     if code == Code.BAD_REQUEST:
         return exit_codes.USAGE
     return exit_codes.UNREACHABLE if code == Code.NO_LEADER else exit_codes.FAILED
 
 
 def describe_request_error(url: str, error: Exception) -> str:
-    """Why `url` gave no usable answer, and what to do if that is known. `error`: of aiohttp, or from reading the answer."""
+    """Explain why a request to `url` got no usable response, with a remedy if one is known."""
     from holdfast.connection.connect_errors import UNREACHED, not_sent
     from holdfast.connection.requester import unreachable
 
@@ -68,7 +71,10 @@ def describe_request_error(url: str, error: Exception) -> str:
 
 
 def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
-    """To be closed by the caller. Needs a running event loop, and the context of a command that has `endpoints_option`."""
+    """Open an HTTP session that sends the current command's credentials.
+
+    Requires a running event loop and a command with `endpoints_option`. The caller closes the session.
+    """
     import aiohttp
 
     credentials = load_credentials()
@@ -83,7 +89,10 @@ def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
 async def post_to_cluster(
     http: aiohttp.ClientSession, urls: Sequence[str], action: str, body: dict[str, Any] | None
 ) -> dict[str, Any]:
-    """POST to `/v1/cluster/WHAT`; the answer of the first node that does it. Raises `AdminRequestError`."""
+    """POST to `/v1/cluster/<action>` on each node in turn and return the first successful response.
+
+    Retries while there is no leader. Raises `AdminRequestError` if no node succeeds.
+    """
     for _ in range(round(LEADER_WAIT_SECONDS / RETRY_INTERVAL_SECONDS)):
         try:
             return await _post_with_failover(http, urls, action, body)
@@ -120,7 +129,7 @@ async def _post_with_failover(
 
 
 async def post_or_exit(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
-    """The answer of the first node that does it. Ends the command with a sentence if none does."""
+    """Send an admin request and return the response body, or print the error and exit."""
     import aiohttp
 
     async with open_http_session(aiohttp.ClientTimeout(total=ADMIN_TIMEOUT_SECONDS)) as http:

@@ -1,4 +1,4 @@
-"""The command's root: what `holdfast --help` shows, and which commands there are."""
+"""The top-level `holdfast` command and the discovery of its subcommands."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ Completion for your shell (or zsh_source, or fish_source):
 
 
 _COMMON_OPTIONS: Final = ("--endpoints", "--ca", "--cert", "--key", "--bearer-file", "--json")
-"""Those of most commands."""
+"""Options that most subcommands accept."""
 
 
 class _LazyCommands(Mapping[str, click.Command]):
@@ -99,7 +99,7 @@ class _RootGroup(click.Group):
     context_class = HelpContext
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """etcdctl and kubectl take such options before the command, too."""
+        """Parse the arguments, with a hint if a subcommand's option comes first, as etcdctl and kubectl allow."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -111,8 +111,7 @@ class _RootGroup(click.Group):
             ) from None
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Ctrl-C is not an error. The exit code is that of a shell. If the system refuses something, such as to write to a full
-        disk, a sentence says it."""
+        """Run the subcommand, turning Ctrl-C and operating system errors into exit codes without a traceback."""
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
@@ -134,11 +133,12 @@ class _RootGroup(click.Group):
 )
 @click.version_option(__version__, prog_name="holdfast")
 def command() -> None:
+    """Run the `holdfast` command line."""
     pass
 
 
 def _apply_defaults(each: click.Command) -> None:
-    """Settings of every command."""
+    """Give a command and its subcommands the shared help formatter and UTF-8 argument validation."""
     each.context_class = HelpContext
     for parameter in each.params:
         if parameter.type is click.STRING:

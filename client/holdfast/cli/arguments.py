@@ -1,7 +1,7 @@
-"""Arguments of the command line: keys, names and addresses are text in UTF-8, durations are numbers of seconds. Everything else is
-refused with a sentence.
+"""Click types that parse and validate command-line arguments.
 
-File names, and the command under a lock with its arguments, are passed on byte for byte.
+Keys, names and addresses must be UTF-8, and durations are seconds. File names and the command that runs under a lock
+are passed on byte for byte.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from click.types import FloatRange, StringParamType
 
 
 class Utf8Text(StringParamType):
-    """A string that can be sent and printed."""
+    """A string argument that must be valid UTF-8."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the argument, or raise a usage error if it is not valid UTF-8."""
         text: str = super().convert(value, param, ctx)
         try:
             text.encode()
@@ -36,13 +37,14 @@ UTF8_TEXT: Final = Utf8Text()
 
 
 class SecondsRange(FloatRange):
-    """A number of seconds within a range. `nan` is in none, though no comparison says so."""
+    """A duration argument in seconds, limited to a range."""
 
     name = "seconds"
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
+        """Parse a number of seconds, rejecting `nan`, which a range check would let through."""
         try:
             seconds = float(value)
         except ValueError:

@@ -1,8 +1,7 @@
-"""The command that `holdfast lock` runs: started in a process group of its own, signalled and stopped as a group.
+"""Runs the child command of `holdfast lock` in its own process group and forwards signals to it.
 
-Rule: whatever happens to the caller (cancelled, interrupted, killed, an error), no process of the group outlives `run_child`,
-unless the command itself ended and left something behind on purpose. This module does not know locks: to stop the command, cancel
-`run_child`.
+No process of the group outlives `run_child`, whether the caller is cancelled, interrupted or killed, unless the command
+exited by itself and left that process behind. Cancel `run_child` to stop the command.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ FORWARDED_SIGNALS: Final = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-"""What people and service managers send to the wrapper and mean for the command."""
+"""Signals that `holdfast lock` forwards to the child command."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
-"""Signals that ask the command to stop. SIGHUP is not one, because services reload on it."""
+"""Signals that request the child command to stop; SIGHUP is excluded because services reload on it."""
 
 
 class SignalRelay:
-    """Passes each signal on to the present handler. Use as a context manager, in the running loop.
+    """A context manager that routes signals to the child's process group, or to a callback if no child runs.
 
-    Before the command runs that is `interrupted` (stop waiting for the lock); while it runs, its process group.
+    Enter it inside the running event loop.
     """
 
     def __init__(self, interrupted: Callable[[signal.Signals], None]) -> None:
@@ -61,6 +60,7 @@ class SignalRelay:
 
     @contextlib.contextmanager
     def forward_to_group(self, group: int) -> Iterator[None]:
+        """Forward signals to the given process group for the duration of the block."""
         self._group = group
         try:
             yield
@@ -76,6 +76,7 @@ class SignalRelay:
 
 
 def signal_group(group: int, number: int) -> None:
+    """Send a signal to a process group, ignoring a group that has already exited."""
     with contextlib.suppress(ProcessLookupError):  # the whole group has ended
         os.killpg(group, number)
 
@@ -88,10 +89,10 @@ async def run_child(
     grace: float,
     stopping: Callable[[], None] = lambda: None,
 ) -> int:
-    """Run `command` to its end; its status as subprocess reports it (negative: killed by that signal).
+    """Run `command` to completion and return its exit status (negative if a signal killed it).
 
-    Cancelled: calls `stopping`, sends SIGTERM to the group, SIGKILL after `grace` seconds if the command has not ended, and is then
-    cancelled. Raises OSError if the command cannot be executed.
+    On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
+    Raises OSError if the command cannot be executed.
     """
     with Watchdog(grace) as watchdog:
         process = _start_process(command, environment, watchdog)
@@ -113,7 +114,10 @@ async def run_child(
 def _start_process(
     command: Sequence[str], environment: Mapping[str, str], watchdog: Watchdog
 ) -> subprocess.Popen[bytes]:
-    """The watchdog starts in the same step as the command: if this process were killed in between, the command would continue."""
+    """Start the child process and register it with the watchdog.
+
+    Nothing is awaited between the two steps: if this process were killed there, the child would keep running.
+    """
     with _ignore_sigtstp():
         process = subprocess.Popen(command, env=dict(environment), process_group=0)  # noqa: S603 - what the user typed
     watchdog.watch(process.pid)
@@ -131,8 +135,11 @@ async def _terminate_group(group: int, ended: asyncio.Future[int], grace: float)
 
 @contextlib.contextmanager
 def _ignore_sigtstp() -> Iterator[None]:
-    """The command inherits that Ctrl-Z does nothing. If it were stopped while the lease is renewed, it would block all other
-    holders, and the shell could not continue a group that it does not know."""
+    """Ignore SIGTSTP during the block, so that Ctrl-Z cannot suspend a child started in it.
+
+    A suspended child would block every waiter while its lease is renewed, and the shell cannot resume a group that it
+    did not start.
+    """
     before = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
     try:
         yield
@@ -142,8 +149,10 @@ def _ignore_sigtstp() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _run_in_foreground(group: int) -> Iterator[None]:
-    """Where standard input is a terminal of ours, the command's group becomes its foreground, so that it may read what is typed and
-    Ctrl-C goes to it. Without a terminal, or in the background, nothing happens."""
+    """Make a process group the terminal's foreground group, so that it receives input and Ctrl-C.
+
+    Does nothing if there is no terminal or this process runs in the background.
+    """
     ours = os.getpgrp()
     if not _is_foreground(ours):
         yield

@@ -1,4 +1,4 @@
-"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+"""Creates a client from the `--endpoints` and credential options of a command."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from holdfast.connection.credentials import (
 from holdfast.stores.address import parse_store
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
-"""The cluster that `holdfast up` starts where there is no cluster.yml."""
+"""URLs of the default local cluster that `holdfast up` starts."""
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
-"""A person waits for the answer: long enough for an election, short enough not to look hung."""
+"""Timeout of a command's request: long enough for a leader election, short enough not to look hung."""
 
 
 _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
-"""Where the options of what is shown to the nodes are kept, in the `meta` of the command's context."""
+"""The key under which the credential options are stored in click's `Context.meta`."""
 
 _CREDENTIAL_OPTIONS: Final = (
     ("--ca", "ca_file", ENV_CA_FILE, "PEM file of who signs the nodes' certificates."),
@@ -41,8 +41,10 @@ _CREDENTIAL_OPTIONS: Final = (
 
 
 def endpoints_option(command: CommandFunction) -> CommandFunction:
-    """--endpoints, and the credentials for the nodes there (see `load_credentials`). A bearer token is not an option, because all users
-    of a machine can see the arguments of each command."""
+    """Add `--endpoints` and the TLS and credential options to a command.
+
+    There is no option for the bearer token itself, because every user of a machine can read a process's arguments.
+    """
     for name, keyword, variable, help_text in reversed(_CREDENTIAL_OPTIONS):
         command = click.option(
             name,
@@ -73,7 +75,7 @@ def _store_credential_option(
 
 
 def load_credentials() -> Credentials:
-    """What the command that runs now shows to nodes. Exits with a sentence when a file cannot be used."""
+    """Load the credentials given to the current command, or exit if one of their files is unusable."""
     credentials = click.get_current_context().meta.get(_CREDENTIALS_META_KEY, {})
     try:
         return credentials_of(token=os.environ.get(ENV_BEARER), **credentials)
@@ -82,7 +84,7 @@ def load_credentials() -> Credentials:
 
 
 def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
-    """A client for one command. Exits with a sentence when `endpoints` is no address, or one that makes no sense here."""
+    """Create a client for `endpoints`, or exit if the address is invalid or an in-memory store."""
     if endpoints.strip().startswith("memory:"):
         fail(
             "--endpoints: locks in memory end with this command, and no other process sees them; use a file (sqlite:///locks.db)",
@@ -99,7 +101,10 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
 
 
 def require_cluster_address(endpoints: str) -> None:
-    """For commands about nodes: another store than a cluster has none. What is no address at all is told by whoever reads it."""
+    """Exit with a usage error if `endpoints` names a store, such as SQLite or Redis, instead of a cluster.
+
+    A malformed address is left for the caller to report.
+    """
     try:
         is_store = parse_store(endpoints) is not None
     except ModuleNotFoundError:
@@ -114,11 +119,11 @@ def require_cluster_address(endpoints: str) -> None:
 
 
 def connect_cluster(endpoints: str) -> holdfast.AsyncClient:
-    """The same, for commands about nodes."""
+    """Create a client for a command that works only against a cluster."""
     require_cluster_address(endpoints)
     return connect(endpoints)
 
 
 def default_owner() -> str:
-    """What others see as the holder: enough to find the process, nothing about the person."""
+    """Return the default lock owner, `hostname:pid`, which identifies the process but not the user."""
     return f"{socket.gethostname()}:{os.getpid()}"

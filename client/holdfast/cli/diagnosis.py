@@ -1,7 +1,7 @@
-"""What is wrong with a cluster, and what to do: two rounds of reports from its nodes become findings.
+"""The cluster health checks behind `holdfast doctor`.
 
-Rule: pure. A finding names the nodes, the observation, and what to do about it. What cannot be observed from here is reported as
-unknown, never as good. Clocks are compared only by their rates, as exactly as the round-trip times allow.
+Pure functions turn two polls of the nodes into findings. Anything that cannot be observed is reported as unknown, never
+as healthy. Clocks are compared only by rate, as precisely as the round-trip times allow.
 """
 
 from __future__ import annotations
@@ -26,27 +26,30 @@ from holdfast.wire import Code
 Severity = Literal["ok", "warning", "bad"]
 
 SYNC_US_WARNING: Final = 20_000
-"""Each grant waits for a sync on a majority: beyond this, people notice."""
+"""Fsync latency that triggers a warning, because every lock grant waits for an fsync on a quorum."""
 SYNC_US_BAD: Final = 100_000
-"""As long as a heartbeat: it causes elections."""
+"""Fsync latency that is critical, because it reaches the heartbeat interval and causes elections."""
 FREE_BYTES_WARNING: Final = 2 << 30
 FREE_BYTES_BAD: Final = 512 << 20
-"""A journal and two snapshots at the default limits fit; a full disk stops a node."""
+"""Free disk space that is critically low: room for a journal and two snapshots at the default limits."""
 CERTIFICATE_DAYS_WARNING: Final = 30
 CERTIFICATE_DAYS_BAD: Final = 7
 CLOCK_DRIFT_WARNING: Final = 0.002
-"""Crystals differ by a ten-thousandth at most; more is a fault, of a virtual machine mostly."""
+"""Relative clock drift that triggers a warning; healthy hardware drifts by 0.0001 at most."""
 CLOCK_DRIFT_BAD: Final = 0.01
-"""The margin of a client: beyond it, a client's lease may end later than the cluster's."""
+"""Relative clock drift that exceeds the client's safety margin, so that a client may outlive its lease."""
 LAG_MS_BAD: Final = 1_000
 DONE_PERCENT_WARNING: Final = 80
-"""Raising a replicated limit takes a backup and a restore, so the warning must come early."""
+"""Usage of the limits on stored results, in percent, that triggers a warning.
+
+Raising a replicated limit takes a backup and a restore, so the warning must come early.
+"""
 DAY_MS: Final = 86_400_000
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`advice` is empty where nothing is to be done."""
+    """The result of one health check: its severity, the affected nodes, the observation and any advice."""
 
     check: str
     severity: Severity
@@ -56,7 +59,10 @@ class Finding:
 
 
 def diagnose(first: Round, second: Round, *, now_ms: int) -> list[Finding]:
-    """All findings of the two rounds, the bad ones first. `now_ms`: Unix milliseconds, for the certificates alone."""
+    """Run every health check on two polls of the cluster and return the findings, most severe first.
+
+    `now_ms` is Unix time in milliseconds, used only for certificate expiry.
+    """
     findings: list[Finding] = []
     findings += _check_responses(second)
     non_members = find_non_members(second)
@@ -93,7 +99,7 @@ def _check_responses(poll: Round) -> list[Finding]:
 
 
 def _report_non_members(names: set[str]) -> list[Finding]:
-    """What else is seen of them is only a consequence."""
+    """Return a warning for each running node that is not a cluster member."""
     return [
         Finding(
             "members",
@@ -111,7 +117,7 @@ def _exclude_nodes(poll: Round, names: set[str]) -> Round:
 
 
 def _advise_on_error(error: HoldfastError) -> str:
-    """What to do about a node that gave no report. It may still be well."""
+    """Return advice for a node whose status request failed."""
     if isinstance(error, NotAllowed):
         return "it may be well: ask with a credential that may look at the cluster"
     if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
@@ -128,7 +134,7 @@ def _check_cluster_id(poll: Round) -> list[Finding]:
 
 
 def _check_data_directories(poll: Round) -> list[Finding]:
-    """The others refuse a node that has lost what it had acknowledged. That explains every other finding about it."""
+    """Report nodes that their peers reject because they restarted with an empty data directory."""
     seen = (
         "its data directory is new: it has forgotten what it acknowledged, and the others refuse it"
     )
@@ -177,7 +183,7 @@ def _check_leader(poll: Round) -> list[Finding]:
 
 
 def _check_quorum(poll: Round) -> list[Finding]:
-    """A node counts as up if it responds, or is connected with one that does."""
+    """Check that a quorum of nodes is up and can survive another failure."""
     members, up = find_members(poll), find_live_members(poll)
     down = tuple(sorted(members - up))
     needed = len(members) // 2 + 1
@@ -205,7 +211,7 @@ def _check_quorum(poll: Round) -> list[Finding]:
 
 
 def _check_peer_connections(poll: Round) -> list[Finding]:
-    """Between two nodes that both answer: then neither is down."""
+    """Report pairs of running nodes that have no Raft connection to each other."""
     cut = []
     by_node = poll.by_node
     for one, other in combinations(sorted(by_node.keys() - find_unadmitted_nodes(poll)), 2):
@@ -300,7 +306,10 @@ def _check_disks(poll: Round) -> list[Finding]:
 
 
 def _check_done_records(poll: Round) -> list[Finding]:
-    """Warn if done records approach a limit. Older nodes do not report their limits."""
+    """Warn if the stored results of completed work approach their limits.
+
+    Older nodes do not report their limits.
+    """
     reports = [report.raw for report in poll.reports if "limits" in report.raw]
     if not reports:
         return []
@@ -345,10 +354,10 @@ def _check_settings(poll: Round) -> list[Finding]:
 def relative_clock_rate_bounds(
     one: tuple[NodeReport, NodeReport], other: tuple[NodeReport, NodeReport]
 ) -> tuple[float, float]:
-    """The lowest and the highest rate at which the clock of one node can run, relative to the other's. Each was asked twice.
+    """Return lower and upper bounds on one node's clock rate relative to another's, from two reports each.
 
-    A node read its clock some time between request and response. So its clock advanced by a known amount in a time that has a lower
-    and an upper bound, which differ by the round-trip times. The bounds of the one are divided by those of the other.
+    A node reads its clock at some point between request and response. Its clock therefore advanced by a known amount
+    during an interval whose length is known up to the round-trip times.
     """
     slow, fast = _clock_rate_bounds(*one)
     other_slow, other_fast = _clock_rate_bounds(*other)
@@ -421,7 +430,7 @@ def _check_certificates(poll: Round, now_ms: int) -> list[Finding]:
 
 
 def _check_stability(first: Round, second: Round) -> list[Finding]:
-    """What changed between the two rounds, and should not."""
+    """Report leader changes and process stalls that occurred between two polls."""
     findings = []
     before = first.by_node
     for report in second.reports:
@@ -463,7 +472,7 @@ _CHECKS: Final[Sequence[Callable[[Round], list[Finding]]]] = (
 
 
 def finding_to_json(finding: Finding) -> dict[str, Any]:
-    """For scripts."""
+    """Convert a health check finding to its `--json` representation."""
     return {
         "check": finding.check,
         "severity": finding.severity,

@@ -1,4 +1,4 @@
-"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+"""Converts exceptions into error messages and process exit codes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _AUTHENTICATION_HINT: Final = (
 
 
 def run_async(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command's coroutine; what the cluster refused becomes a sentence and an exit code."""
+    """Run a command's coroutine, turning a Holdfast error into a message and an exit code."""
     try:
         return asyncio.run(main)
     except holdfast.HoldfastError as error:
@@ -35,7 +35,7 @@ def run_async(main: Coroutine[Any, Any, Result]) -> Result:
 
 
 def report_error(error: holdfast.HoldfastError) -> int:
-    """Say what went wrong; the exit code that goes with it."""
+    """Print a Holdfast error and return the matching process exit code."""
     if isinstance(error, holdfast.NotAllowed) and error.code == Code.UNAUTHENTICATED:
         print_notice(f"{error.code}: {_AUTHENTICATION_HINT}")
     else:

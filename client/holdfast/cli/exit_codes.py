@@ -1,7 +1,7 @@
-"""The exit codes of the command, in one place, because scripts depend on them.
+"""Exit codes of the `holdfast` command, on which scripts depend.
 
-They follow known ones: flock(1) for conflicts, sysexits.h for "unavailable" and "try again", the shell for a command that cannot
-be run and for death by a signal.
+They follow flock(1) for conflicts, sysexits.h for unavailability and temporary failure, and the shell for commands that
+cannot be run or are killed by a signal.
 """
 
 from __future__ import annotations
@@ -10,22 +10,19 @@ from typing import Final
 
 OK: Final = 0
 FAILED: Final = 1
-"""It did not work, and standard error says why (a port in use, a demo whose promise did not hold)."""
+"""Exit code for a general failure, whose reason is on standard error."""
 CONFLICT: Final = 1
-"""`lock`: another owner holds the key (or held it for all of `-w`); `-E` chooses another code."""
+"""Default exit code of `holdfast lock` when another owner holds the key."""
 USAGE: Final = 2
-"""Wrong arguments or a wrong configuration; nothing was started."""
+"""Exit code for invalid arguments or configuration; nothing was started."""
 UNREACHABLE: Final = 69
-"""EX_UNAVAILABLE: no node answered, or none could."""
+"""Exit code when no node responded or could serve the request (EX_UNAVAILABLE)."""
 LOST: Final = 75
-"""EX_TEMPFAIL: the lock was lost while the command ran; the command was stopped. Trying again is right."""
+"""Exit code when the lock was lost and the child command was stopped (EX_TEMPFAIL)."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 
 
 def from_child_status(status: int) -> int:
-    """The shell's way to tell how a child ended: its own status, or 128 + n if signal n killed it.
-
-    `status` is as subprocess reports it: negative for a signal.
-    """
+    """Convert a subprocess return code to a shell exit code: 128 + n if signal n killed the process."""
     return 128 - status if status < 0 else status

@@ -1,4 +1,4 @@
-"""Locks and records in words. Pure: values in, lines out."""
+"""Formats locks and history records as human-readable lines."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ if TYPE_CHECKING:
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
-    """An owner, or the public name of its session."""
+    """Format a lock owner's name together with its session reference and context."""
     session = f"session {session_ref or 'unknown'}"
     where = session if context is None else f"{session}, {context}"
     return f"{owner} ({where})" if owner else where
 
 
 def format_mode(mode: str, limit: int | None) -> str:
-    """How many may hold it."""
+    """Describe a shared or semaphore lock mode, or return an empty string for an exclusive lock."""
     if limit is not None:
         return f"as one of {limit} "
     return "" if mode == "exclusive" else f"{mode} "
 
 
 def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
-    """One key: its holders, its queue, and what is remembered of it."""
+    """Yield lines that describe a key's holders, waiters, checkpoint and previous holder."""
     if lock.closed is not None:
         yield f"{lock.key}: {format_closure(lock.closed)}"
     elif not lock.holders:
@@ -52,7 +52,10 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
 
 
 def describe_end(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
-    """Return how a hold ended, in one word. The API reports a failed hold as released."""
+    """Return one word for how a lock hold ended, such as "released", "expired" or "failed".
+
+    The API reports a failed hold as released, with a flag.
+    """
     return "failed" if hold.failed else hold.ended or ""
 
 
@@ -64,7 +67,7 @@ def format_resolve_command(key: str, token: int | None) -> str:
 
 
 def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
-    """Yield the ways to settle a key that is in doubt."""
+    """Yield instructions for resolving a key whose last holder may or may not have finished its work."""
     command = format_resolve_command(closed.key, closed.token)
     yield "If the key belongs to a `once` function with `recover`, the next call settles it: redeliver the message."
     yield "Otherwise, check whether the work was done, and resolve the key:"
@@ -73,7 +76,7 @@ def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
 
 
 def format_closure(closed: holdfast.Closure) -> str:
-    """Why a key is closed."""
+    """Describe why a key cannot be acquired: its work is done or in doubt, or a delay applies."""
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
     if closed.by == "done":
         return f"done (token {closed.token}), remembered{left}: {closed.result}"
@@ -83,14 +86,14 @@ def format_closure(closed: holdfast.Closure) -> str:
 
 
 def format_previous_hold(previous: holdfast.Previous) -> str:
-    """How the last hold ended."""
+    """Describe how the previous hold of a lock ended."""
     floor = "" if previous.floor is None else f", floor {previous.floor}"
     resolved = ", resolved" if previous.resolved else ""
     return f"token {previous.token}, {describe_end(previous)}{floor}{resolved}"
 
 
 def format_record(record: holdfast.Record) -> str:
-    """One thing that happened. The time is the leader's, for people."""
+    """Format one history event as a line, with the leader's timestamp."""
     words = [record.at.isoformat(timespec="milliseconds"), record.kind, f"token {record.token}"]
     words.append(", ".join(record.keys))
     if record.owner is not None:
@@ -111,6 +114,6 @@ def format_record(record: holdfast.Record) -> str:
 
 
 def format_late_write(late: holdfast.LateWrite) -> str:
-    """A write that a resource has refused. The time is the node's, for people."""
+    """Format a write that a resource rejected because of a stale fencing token."""
     when = late.at.isoformat(timespec="milliseconds")
     return f"{when}  late write refused  fence {late.fence}  {late.key}  the resource had seen fence {late.highest}"

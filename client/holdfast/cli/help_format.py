@@ -1,7 +1,7 @@
-"""Layout of help texts: prose is as wide as the terminal, tables stay line by line, and no word or address is broken.
+"""Wraps `--help` text to the terminal's width without breaking tables, words or addresses.
 
-Rule: the commands write their help as text. A paragraph after `\\b` is a table and keeps its lines. If the terminal is narrower
-than such a line, the rest continues below, indented.
+A paragraph that starts with click's backspace marker is a table and keeps its lines. A row that is too long continues
+on an indented line.
 """
 
 from __future__ import annotations
@@ -13,22 +13,24 @@ from typing import Final
 import click
 
 WIDTH_MAX: Final = 110
-"""Longer lines are hard to read."""
+"""Maximum width of help text, in columns."""
 _TABLE_MARKER: Final = "\b"
 _FIRST_COLUMN_PATTERN: Final = re.compile(r"^(?:Exit codes: |\s*\S+(?: \S+)*?  +)(?=\S)")
-"""What stands before the text of a table's line: one column, with two spaces after it."""
+"""A pattern that matches the first column of a help table's row and the spaces after it."""
 _INDENT_MAX: Final = 30
 
 
 class HelpFormatter(click.HelpFormatter):
+    """A click help formatter that also wraps the rows of preformatted tables."""
     def write_text(self, text: str) -> None:
+        """Write help text, wrapping table rows to the available width."""
         width = max(self.width - self.current_indent, 11)
         paragraphs = re.split(r"\n\s*\n", text)
         super().write_text("\n\n".join(_wrap_table(paragraph, width) for paragraph in paragraphs))
 
 
 def _wrap_table(paragraph: str, width: int) -> str:
-    """A table whose lines fit; anything else is laid out by click."""
+    """Wrap the rows of a table paragraph to `width`, and return any other paragraph unchanged."""
     lines = paragraph.splitlines()
     if not paragraph.lstrip(" ").startswith(_TABLE_MARKER) or all(
         len(line) <= width for line in lines
@@ -49,7 +51,7 @@ def _wrap_table(paragraph: str, width: int) -> str:
 
 
 def _continuation_indent(row: str) -> int:
-    """Where the text of a row begins; its further lines begin there too."""
+    """Return the column at which the wrapped lines of a table row start."""
     column = _FIRST_COLUMN_PATTERN.match(row)
     if column and column.end() <= _INDENT_MAX:
         return column.end()
@@ -69,6 +71,6 @@ def _wrap_row(row: str, width: int) -> str:
 
 
 class HelpContext(click.Context):
-    """Of a command whose help is laid out in this way."""
+    """A click context that formats help with `HelpFormatter`."""
 
     formatter_class = HelpFormatter

@@ -1,6 +1,6 @@
-"""The only import of the ledger by the command: `force --ledger`.
+"""Updates the payment ledger for `holdfast force --ledger`.
 
-Rule: as in `server_extra.py`: imported inside the function, so that everything else works where only the client is installed.
+The ledger is imported inside the functions, so that the other commands work without the `ledger` extra.
 """
 
 from __future__ import annotations
@@ -14,14 +14,16 @@ from holdfast.fencing import Stale
 
 
 def require_ledger() -> None:
-    """Raises `Refusal` if there is no ledger to tell: asked before anything is forced."""
+    """Exit with installation advice if the `ledger` extra is missing."""
     with require_extras("ledger", "--ledger"):
         importlib.import_module("holdfast_ledger")
 
 
 def raise_ledger_floor(url: str, key: str, floor: int) -> bool:
-    """Have the ledger at `url` refuse fences of `key` below `floor`. False: it knows a newer one already, with the same effect.
-    Raises `Refusal` if the ledger cannot be reached."""
+    """Make the ledger at `url` reject fencing tokens below `floor` for `key`.
+
+    Returns False if the ledger has already seen a newer token, which has the same effect. Exits if the update fails.
+    """
     from sqlalchemy.exc import SQLAlchemyError
 
     from holdfast_ledger import Ledger

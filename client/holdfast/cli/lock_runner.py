@@ -1,7 +1,7 @@
-"""`lock` and `elect`: run a command while holding a lock. Options and exit codes follow flock(1).
+"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`.
 
-Rule: the command never runs without the lock. It is started after the grant and stopped when the lock is lost; in all other cases
-its own exit status is returned. Messages go to standard error, because standard output belongs to the command.
+The child never runs without the lock: it starts after the grant and is stopped if the lock is lost. Otherwise its own
+exit status is returned. Messages go to standard error, because standard output belongs to the child.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ if TYPE_CHECKING:
 
 TTL_SECONDS_DEFAULT: Final = 10.0
 GRACE_SECONDS_DEFAULT: Final = 5.0
-"""Between SIGTERM and SIGKILL when the lock is lost; what `consul lock` gives."""
+"""Default time between SIGTERM and SIGKILL for a child whose lock is lost, as in `consul lock`."""
 GRACE_SECONDS_MAX: Final = 24 * 3600.0
 WAIT_NOTICE_SECONDS: Final = 2.0
-"""After this time a person at a terminal is told that the command waits. Else it looks as if it hung."""
+"""Delay before a terminal user is notified that the command is waiting for the lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockRequest:
-    """What the options of one `holdfast lock` ask for. `wait`: seconds, None: as long as it takes."""
+    """The parsed arguments of `holdfast lock` or `holdfast elect`.
+
+    Durations are in seconds; a `wait` of None waits indefinitely.
+    """
 
     endpoints: str
     key: str
@@ -54,13 +57,13 @@ class LockRequest:
     grace: float
     owner: str
     options: LockKeywords = field(default_factory=LockKeywords)
-    """The other arguments of `client.lock`."""
+    """Additional keyword arguments for `client.lock`."""
     quiet: bool = False
-    """Print nothing if the key is held; the exit code is enough."""
+    """Whether to suppress the message that the lock is held by another owner."""
 
 
 def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
-    """`help_text`: the help text."""
+    """Return a decorator that adds `--ttl` with the given help text."""
     return click.option(
         "--ttl",
         type=SecondsRange(wire.TTL_MS_MIN / 1000, wire.TTL_MS_MAX / 1000),
@@ -72,7 +75,7 @@ def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
 
 
 def grace_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
-    """`help_text`: the help text."""
+    """Return a decorator that adds `--grace` with the given help text."""
     return click.option(
         "--grace",
         type=SecondsRange(0, GRACE_SECONDS_MAX),
@@ -84,6 +87,7 @@ def grace_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]
 
 
 def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the child's command line without the leading `--`, or raise a usage error."""
     if command[0] != "--":
         if command[0].startswith("-"):
             raise click.UsageError(
@@ -96,6 +100,7 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 async def run_under_lock(request: LockRequest) -> int:
+    """Run the requested command under its lock, handling signals, and return the exit code."""
     interrupted_by: list[signal.Signals] = []
     ended: list[int] = []
 
@@ -114,8 +119,11 @@ async def run_under_lock(request: LockRequest) -> int:
 
 
 async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list[int]) -> int:
-    """The exit code. Cancelled while it waits: the client withdraws the request, so that nothing is left in the queue. `ended` gets
-    the exit code as soon as the command has decided it: a signal may cut the release short, and that changes nothing."""
+    """Acquire the lock, run the child command, release the lock, and return the exit code.
+
+    Cancellation during the wait withdraws the request from the queue. The exit code is appended to `ended` as soon as
+    it is known, so that a signal during the release cannot change it.
+    """
 
     def stopping() -> None:
         print_notice(f"lost the lock {request.key!r}; stopping the command")
@@ -162,7 +170,7 @@ async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list
 
 
 def _print_wait_notice(request: LockRequest) -> None:
-    """Only a person can do something about it: not cron, and no log."""
+    """Report that the command is waiting for the lock, if standard error is a terminal."""
     if sys.stderr.isatty() and not request.quiet:
         show_command = f"holdfast show {shlex.quote(request.key)}"
         print_notice(
@@ -171,20 +179,24 @@ def _print_wait_notice(request: LockRequest) -> None:
 
 
 def _avoid_conflict_exit_code(error: holdfast.HoldfastError, code: int) -> int:
-    """A script that goes on because the key is held elsewhere must not do so for a wrong token: then nobody would do the work."""
+    """Return an exit code for `error` that scripts cannot mistake for "the lock is held".
+
+    A script skips its work when another process holds the lock. If a bad credential looked the same, the work would
+    never run.
+    """
     if code != exit_codes.CONFLICT:
         return code
     return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
 
 
 def _shell_hint(command: tuple[str, ...]) -> str:
-    """`consul lock` gives its one argument to a shell."""
+    """Return a hint to use `sh -c` if the command looks like a quoted shell line, which `consul lock` accepts."""
     is_line = len(command) == 1 and " " in command[0]
     return "; for a line of shell, write: -- sh -c '...'" if is_line else ""
 
 
 def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast.Lock[Any]]:
-    """`client.lock`, for keywords that are not known in advance."""
+    """Return `client.lock` without its overloads, for keyword arguments chosen at run time."""
     return client.lock
 
 

@@ -1,4 +1,4 @@
-"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+"""Command-line options that several commands share."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
 
 
 def json_option(command: CommandFunction) -> CommandFunction:
+    """Add the `--json` flag to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Answer in JSON, for scripts.")(
         command
     )
 
 
 def pagination_options(command: CommandFunction) -> CommandFunction:
-    """--limit and --after of a list of keys."""
+    """Add `--limit` and `--after` to a command that lists keys."""
     after = click.option(
         "--after", metavar="KEY", help="Continue after this key (where the last list ended)."
     )
@@ -37,6 +38,7 @@ def pagination_options(command: CommandFunction) -> CommandFunction:
 
 
 def operator_option(command: CommandFunction) -> CommandFunction:
+    """Add the required `--operator` option to a command."""
     return click.option(
         "--operator",
         required=True,
@@ -48,4 +50,5 @@ def operator_option(command: CommandFunction) -> CommandFunction:
 
 
 def reason_option(command: CommandFunction) -> CommandFunction:
+    """Add the required `--reason` option to a command."""
     return click.option("--reason", required=True, metavar="TEXT", help="Why.")(command)

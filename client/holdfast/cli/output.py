@@ -1,4 +1,4 @@
-"""Shared by several commands: the address of the cluster, printing a response, and what an error becomes."""
+"""Prints command results to standard output and diagnostics to standard error."""
 
 from __future__ import annotations
 
@@ -20,17 +20,19 @@ if TYPE_CHECKING:
 
 
 UNLIMITED_WIDTH: Final = 10_000
+"""A console width so large that table rows are never wrapped."""
 
 
 def print_notice(message: str) -> None:
-    """One line for the person, in which no owner can begin another. On standard error, since standard output belongs to answers and
-    to the commands that `lock` runs."""
+    """Print a one-line diagnostic to standard error, escaping control characters."""
     _write_stderr(f"holdfast: {escaped(message)}")
 
 
 def _write_stderr(text: str) -> None:
-    """On standard error. If nobody can read it any more (the terminal was closed, the pipe has no reader), the command does what it
-    would do otherwise: stop a program whose lock is lost, and exit with the right code."""
+    """Write a line to standard error, ignoring a closed terminal or pipe.
+
+    The command must still stop a child whose lock is lost, and exit with the right code.
+    """
     try:
         click.echo(text, err=True)
     except OSError:
@@ -38,35 +40,36 @@ def _write_stderr(text: str) -> None:
 
 
 def redirect_to_devnull(stream: TextIO) -> None:
-    """Nobody reads `stream`. What is left in its buffer would fail again at the end of this process, and change its exit code."""
+    """Redirect a broken output stream to /dev/null, so that the final flush cannot change the exit code."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, stream.fileno())
     os.close(devnull)
 
 
 def print_line(line: str) -> None:
-    """A response for a person. It may contain text of other users, which is escaped."""
+    """Print a line to standard output, escaping control characters that other users may have supplied."""
     click.echo(escaped(line))
 
 
 def fail(message: str, exit_code: int) -> NoReturn:
-    """Say it, which may take several lines, and end the command."""
+    """Print an error message to standard error and exit with `exit_code`."""
     _write_stderr(f"holdfast: {escaped_lines(message)}")
     raise click.exceptions.Exit(exit_code)
 
 
 def print_json(value: object) -> None:
+    """Print a value as one line of JSON."""
     click.echo(escaped_json(json.dumps(value, ensure_ascii=False)))
 
 
 def print_fields(fields: Mapping[str, object]) -> None:
-    """A line for each field."""
+    """Print each field's name and value on an indented line."""
     for name, value in fields.items():
         print_line(f"  {name.replace('_', ' '):<22} {value}")
 
 
 def print_verified(path: Path, fields: Mapping[str, object], *, as_json: bool) -> None:
-    """`path`, a file or a directory, was checked, and holds what `fields` says."""
+    """Report that a file or directory passed verification, with a summary of its contents."""
     if as_json:
         print_json({"directory" if path.is_dir() else "file": str(path), "ok": True, **fields})
         return
@@ -75,7 +78,7 @@ def print_verified(path: Path, fields: Mapping[str, object], *, as_json: bool) -
 
 
 def create_console() -> Console:
-    """Where nobody looks, but a file or another program reads, a row is one line, however long."""
+    """Create a rich console on standard output that does not wrap lines in files and pipes."""
     from rich.console import Console
 
     is_closed = sys.__stdout__ is None  # with >&- in a shell

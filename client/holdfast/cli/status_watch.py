@@ -1,7 +1,7 @@
-"""`status --watch`: the status of the cluster, repeated until Ctrl-C.
+"""The continuously refreshed display of `holdfast status --watch`.
 
-Rule: an error (no leader, no node) is shown, and never ends the command. On a terminal the same table is drawn again; elsewhere
-each round is one line, or one line of JSON.
+Cluster errors are displayed and never end the command. A terminal gets a redrawn table; a file or pipe gets one line
+per poll.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
 async def watch_status(
     endpoints: str, *, seconds: float, rounds: int | None, as_json: bool
 ) -> bool:
-    """Whether locks could be granted, as of the last round. `rounds` None: until it is cancelled."""
+    """Poll and display the cluster status `rounds` times, or until cancelled if `rounds` is None.
+
+    Returns whether the cluster could grant locks at the last poll.
+    """
     screen = create_console()
     can_grant, number = False, 0
     async with connect_cluster(endpoints) as client:
@@ -57,13 +60,13 @@ async def watch_status(
 
 
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
-    """Of the highest term, the node that says who leads."""
+    """Return the node report with the highest term among those that name a leader."""
     known = [each for each in collect_reports(responses).reports if each.leader is not None]
     return max(known, key=lambda report: int(report.raw["term"]), default=None)
 
 
 def counter_rate(before: ReportsByUrl, now: ReportsByUrl, name: str) -> float | None:
-    """Per second, over the whole cluster. Every node that has applied the log knows it. None: not known yet."""
+    """Return a cluster-wide counter's increase per second between two polls, or None if unknown."""
     for url, report in now.items():
         earlier = before.get(url)
         if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
@@ -75,7 +78,7 @@ def counter_rate(before: ReportsByUrl, now: ReportsByUrl, name: str) -> float | 
 
 
 def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
-    """What is true of the cluster as a whole."""
+    """Summarize the cluster's leader, lock counts and rates in one line."""
     informed = find_report_with_leader(now)
     if not collect_reports(now).reports:
         return "no node answers"
@@ -100,7 +103,7 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
 
 
 def format_status_line(before: ReportsByUrl, now: ReportsByUrl) -> str:
-    """For a log or a pipe."""
+    """Format the status of the cluster and every node as one line for a log or pipe."""
     nodes = [
         f"{each.node} {_format_state(each)} lag {_format_lag(each)}"
         for each in collect_reports(now).reports
@@ -113,7 +116,7 @@ def format_status_line(before: ReportsByUrl, now: ReportsByUrl) -> str:
 
 
 def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
-    """For a terminal."""
+    """Build the table of node statuses for a terminal."""
     table = create_table(
         "NODE", "STATE", "TERM", "LAG", "APPLIED", "SYNC", "VERSION", "LEVEL", "ENDPOINT"
     )
@@ -138,7 +141,7 @@ def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
 
 
 def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
-    """For scripts."""
+    """Convert one poll of the cluster to its `--json` representation."""
     informed = find_report_with_leader(now)
     nodes: dict[str, Mapping[str, Any]] = {
         url: response.raw if isinstance(response, holdfast.NodeReport) else {"error": str(response)}
@@ -154,7 +157,7 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
 
 
 def summarize_error(error: holdfast.HoldfastError) -> str:
-    """In a word or two. A node that refuses to answer is not down."""
+    """Return the error code with which a node rejected a request, or "unreachable"."""
     return error.code if isinstance(error, holdfast.Refused) and error.code else "unreachable"
 
 

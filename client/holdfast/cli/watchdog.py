@@ -1,13 +1,13 @@
-"""Ends the command under a lock if `holdfast lock` itself is killed and cannot do so (SIGKILL, out of memory).
+"""Stops the child of `holdfast lock` if `holdfast lock` itself is killed (SIGKILL, out of memory).
 
-    time 0   a shell starts, and reads from a pipe whose other end only this process has
-    time 1   the command starts; the shell receives its process group
-    time 2   this process says that the command has ended, and the shell ends; or it dies, which closes the pipe: then the
-             group gets SIGTERM, and SIGKILL after the grace time, soon after its lease has ended at the latest
+    time 0   a shell starts and reads from a pipe whose write end only this process holds
+    time 1   the child starts, and the shell receives its process group
+    time 2   either this process reports the child's exit and the shell exits, or this process dies and the pipe closes:
+             the shell then sends SIGTERM to the group, and SIGKILL after the grace period
 
-Why a process: the only alternative is the kernel's PR_SET_PDEATHSIG. That works on Linux alone, reaches the command but not its
-children, is reset by a setuid program, and must be called between fork and exec, where a process with threads may hang. Not
-covered is a command that has moved to another group or session, as daemons do.
+The alternative, PR_SET_PDEATHSIG, works only on Linux, misses grandchildren, is reset by setuid programs, and must be
+set between fork and exec, where a threaded process may hang. A child that moves to another group or session, as daemons
+do, is not covered.
 """
 
 from __future__ import annotations
@@ -36,7 +36,11 @@ kill -s KILL -- "-$group"
 
 
 class Watchdog:
-    """Use as a context manager around the life of the command. `grace`: seconds between SIGTERM and SIGKILL."""
+    """A helper process that kills the child command if this process dies.
+
+    Use it as a context manager around the child's lifetime. `grace` is the time between SIGTERM and SIGKILL, in
+    seconds.
+    """
 
     def __init__(self, grace: float) -> None:
         self._grace_deciseconds = round(grace * 10)
@@ -61,7 +65,7 @@ class Watchdog:
         return self
 
     def watch(self, group: int) -> None:
-        """The command has started, in this process group."""
+        """Register the process group to kill if this process dies."""
         self._is_watching = True
         self._send_line(f"{group}\n")
 
@@ -71,7 +75,7 @@ class Watchdog:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """The command has ended, or was never started."""
+        """Dismiss the watchdog process and wait for it to exit."""
         if self._is_watching:
             self._send_line("ended\n")
         if self._shell is not None:

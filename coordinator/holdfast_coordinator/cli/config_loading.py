@@ -1,4 +1,4 @@
-"""Which configuration a command reads, and `config`: the commands that write one and check one."""
+"""Locates and loads cluster.yml for a command."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 CONFIG_FILE_NAME: Final = "cluster.yml"
-"""What is read where no file is named."""
+"""The configuration file that is read when `--config` is not given."""
 
 
 def config_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
-    """--config, or HOLDFAST_CONFIG. None: neither was given (see `resolve_config_path`)."""
+    """Return a decorator that adds `--config` (or HOLDFAST_CONFIG) with the given help text."""
     return click.option(
         "--config",
         "config_path",
@@ -37,7 +37,7 @@ def config_option(help_text: str) -> Callable[[CommandFunction], CommandFunction
 
 
 def resolve_config_path(explicit_path: Path | None) -> Path:
-    """The file that was named, or the one in this folder. Without either the command ends with a sentence."""
+    """Return the given configuration path or ./cluster.yml, and exit if there is neither."""
     if explicit_path is not None:
         return explicit_path
     if not Path(CONFIG_FILE_NAME).exists():
@@ -49,6 +49,7 @@ def resolve_config_path(explicit_path: Path | None) -> Path:
 
 
 def print_warnings(warnings: Iterable[str]) -> None:
+    """Print configuration warnings to standard error."""
     for warning in warnings:
         print_notice(f"warning: {warning}")
 

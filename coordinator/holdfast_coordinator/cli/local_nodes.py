@@ -1,8 +1,4 @@
-"""The only import of the server by the command: the parts of the `server` extra that `up`, `serve`, `demo` and `config check` run.
-
-Rule: the server is imported inside the functions, never at the top, so that every other command works where only the client
-is installed; and nowhere else in this package is it imported at all (import-linter checks it).
-"""
+"""Addresses, log files and TLS settings of the nodes that `holdfast up` runs."""
 
 from __future__ import annotations
 
@@ -18,8 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """A node of the configuration as the supervisor needs it. `listens`: what for, host, port. `log`: where it writes. `redis`: its
-    address for clients of Redis, if it has one."""
+    """The name, addresses and log file of a node that runs on this machine.
+
+    `listens` holds (protocol, host, port) for each listener. `redis` is the address for Redis clients, if any.
+    """
 
     name: str
     http_url: str
@@ -30,7 +28,7 @@ class LocalNode:
 
 
 def list_local_nodes(config: ClusterConfig) -> tuple[LocalNode, ...]:
-    """Every node of `config`, to be run on this machine."""
+    """Describe every configured node for running on this machine."""
     scheme = "http" if config.http_tls is None else "https"
     return tuple(
         LocalNode(
@@ -52,8 +50,11 @@ def list_local_nodes(config: ClusterConfig) -> tuple[LocalNode, ...]:
 
 
 def create_readiness_tls_context(config: ClusterConfig) -> ssl.SSLContext | None:
-    """TLS settings for the readiness checks of the nodes on this machine. No other request uses them and no secret is sent, so the
-    certificates are not verified: they may name a load balancer. Where callers need a certificate, the node's own is used."""
+    """Create the TLS context for readiness probes of local nodes, or return None for plain HTTP.
+
+    Certificates are not verified, since they may name a load balancer; no other request uses this context and no secret
+    is sent. If client certificates are required, the node's own is presented.
+    """
     if config.http_tls is None:
         return None
     context = ssl.create_default_context()
@@ -67,7 +68,7 @@ def create_readiness_tls_context(config: ClusterConfig) -> ssl.SSLContext | None
 
 
 def _to_connect_address(host: str, port: int) -> tuple[str, int]:
-    """The address at which a listener on `host` answers from this machine."""
+    """Convert a listen address, which may be a wildcard, to a host and port for a local URL."""
     if host in {"0.0.0.0", ""}:  # noqa: S104 - compared with, not bound
         return "127.0.0.1", port
     if ":" in host:

@@ -1,8 +1,7 @@
-"""`members apply`: adds and removes nodes, one at a time, until the members of the cluster are those of a cluster.yml.
+"""Adds and removes nodes one at a time until the cluster matches cluster.yml (`holdfast members apply`).
 
-Rule: the file says what is wanted, and the leader what is. Nothing is stored here, so the command continues where it was when it is
-run again. The leader decides whether a step is safe; one that it refuses is tried again until the time is over.
-The responses of the nodes and the time come in through `MembershipApi`.
+No progress is stored: a second run resumes from the leader's view. The leader decides whether a step is safe, and a
+rejected step is retried until the timeout.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ NO_LEADER_MESSAGE: Final = "no node answered that knows a leader"
 
 
 class MembershipChangeError(Exception):
-    """The file asks for what cannot be done, or time is over. The text says what is missing."""
+    """A requested membership change is impossible or timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member, as the leader sees it. `votes`: False while it learns."""
+    """A cluster member's addresses and whether it is a voter or still a learner."""
 
     addresses: NodeAddresses
     votes: bool
@@ -46,26 +45,26 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Its name with its incarnation, and its members."""
+    """A cluster's ID and its current members."""
 
     name: str
     members: Mapping[str, Member]
 
 
 class MembershipApi(Protocol):
-    """The cluster, and the clock."""
+    """The cluster requests and the timer that membership changes need."""
 
     async def fetch_membership(self) -> Membership | None:
-        """None: no node knows a leader."""
+        """Return the cluster's members, or None if no node knows a leader."""
 
     async def add(self, node: str, addresses: NodeAddresses) -> str | None:
-        """The sentence with which it is refused; None: it belongs."""
+        """Add a node to the cluster; return the error message, or None on success."""
 
     async def remove(self, node: str) -> str | None:
-        """The same."""
+        """Remove a node from the cluster; return the error message, or None on success."""
 
     async def wait(self) -> bool:
-        """Let a moment pass. False: all the time there was has passed."""
+        """Sleep for one poll interval, and return False once the deadline has passed."""
 
 
 async def reconcile_members(
@@ -76,8 +75,11 @@ async def reconcile_members(
     *,
     removes: bool,
 ) -> list[str]:
-    """Do what is left to be done. Returns the names of members that `wanted` does not have, which stay unless `removes`. Raises
-    `MembershipChangeError`."""
+    """Change the cluster's membership step by step until every node in `wanted` is a voter.
+
+    Returns the names of the remaining members outside `wanted`, which are removed only if `removes` is set. Raises
+    `MembershipChangeError` on a conflict or timeout.
+    """
     last_reported = ""
     while True:
         membership = await api.fetch_membership()
@@ -111,7 +113,10 @@ async def _take_next_step(
     api: MembershipApi,
     report_progress: Callable[[str], None],
 ) -> str | None:
-    """Take the next step. None: there is none. Empty: it was taken; otherwise what it waits for."""
+    """Attempt the next membership change.
+
+    Returns None if no change is left, an empty string if one was made, and otherwise the reason for waiting.
+    """
     for name, each in present.items():
         if not each.votes and name not in surplus:
             return f"{name} belongs to the cluster, and catches up"
@@ -132,7 +137,7 @@ async def _take_next_step(
 def _check_address_conflicts(
     wanted: Mapping[str, NodeAddresses], present: Mapping[str, Member]
 ) -> None:
-    """Raises `MembershipChangeError` for what no waiting mends."""
+    """Raise `MembershipChangeError` if the configured addresses contradict those of current members."""
     for name, addresses in wanted.items():
         member = present.get(name)
         if member is not None and member.addresses != addresses:
@@ -148,11 +153,11 @@ def _check_address_conflicts(
 
 
 RETRYABLE_CODES: Final = FAILOVER_CODES | {Code.UNKNOWN_OUTCOME, None}
-"""Codes of refusals that may be gone at the next attempt. None: no node answered."""
+"""Error codes after which a membership change is retried; None stands for no response."""
 
 
 class HttpMembershipApi(PollTimer):
-    """Fulfils `MembershipApi` for a running cluster. `urls`: of the nodes to ask."""
+    """The HTTP client that reads and changes the membership of a running cluster."""
 
     def __init__(
         self, http: aiohttp.ClientSession, urls: Sequence[str], wait_seconds: float
@@ -162,6 +167,7 @@ class HttpMembershipApi(PollTimer):
         self._urls = urls
 
     async def fetch_membership(self) -> Membership | None:
+        """Return the cluster's members, or None if no node knows a leader."""
         view = await fetch_leader_view(self._http, self._urls)
         if view is None:
             return None
@@ -172,11 +178,13 @@ class HttpMembershipApi(PollTimer):
         return Membership(view["cluster"], members)
 
     async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+        """Add a node to the cluster; return a retryable error's message, or None on success."""
         return await self._post_change(
             "add", {"node": node, "raft": addresses.raft, "http": addresses.http}
         )
 
     async def remove(self, node: str) -> str | None:
+        """Remove a node from the cluster; return a retryable error's message, or None on success."""
         return await self._post_change("remove", {"node": node})
 
     async def _post_change(self, action: str, body: dict[str, Any]) -> str | None:
@@ -192,8 +200,11 @@ class HttpMembershipApi(PollTimer):
 async def fetch_leader_view(
     http: aiohttp.ClientSession, urls: Sequence[str]
 ) -> dict[str, Any] | None:
-    """`GET /v1/cluster` as the leader answers it, who alone knows how far the others are; or else as anybody does who knows one.
-    Raises `AdminRequestError` if a node does not tell this caller."""
+    """Fetch `GET /v1/cluster` from the leader, falling back to a node that knows a leader.
+
+    Only the leader knows the followers' progress. Returns None if no leader is known. Raises `AdminRequestError` if
+    access is denied.
+    """
     import aiohttp
 
     best: dict[str, Any] | None = None
@@ -223,7 +234,7 @@ async def reconcile_over_http(
     *,
     removes: bool,
 ) -> list[str]:
-    """The whole of it, against the cluster that answers at `urls`. Raises `MembershipChangeError`."""
+    """Make the membership of the running cluster at `urls` match `wanted`, or raise `MembershipChangeError`."""
     import aiohttp
 
     async with open_http_session(aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)) as http:

@@ -1,7 +1,6 @@
-"""The logs of the nodes of `holdfast up`: each node has a file beside its data, or all write to standard error.
+"""Log files of the nodes that `holdfast up` runs.
 
-Rule: the terminal shows what happens to the cluster, and the files have the details. A large file is emptied when the node starts,
-so that a node that dies repeatedly does not fill the disk.
+A large file is truncated when its node starts, so that a crash loop cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ if TYPE_CHECKING:
 
 
 FILE_BYTES_MAX: Final = 1 << 20
-"""Some thousand starts, or years of elections."""
+"""Size above which a log file is truncated at node start; enough for thousands of starts."""
 EXCERPT_BYTES_MAX: Final = 2000
-"""Enough for the sentence with which a node refuses to start, or for the end of a traceback."""
+"""Maximum length of a log excerpt; enough for a start-up error or the end of a traceback."""
 MESSAGE_PREFIX: Final = "holdfast: "
-"""Begins what the command says to people, among the events of the log."""
+"""The prefix that distinguishes command-line error messages from structured log events."""
 
 
 class NodeLogs:
-    """`files`: by node; without them everything goes to standard error, and `read_reason_or_tail` has nothing."""
+    """The log destinations of local nodes: one file per node, or standard error if `files` is None."""
 
     def __init__(self, files: Mapping[str, Path] | None = None) -> None:
         self._files = files
@@ -33,7 +32,7 @@ class NodeLogs:
 
     @contextlib.contextmanager
     def open_log(self, node: str) -> Iterator[IO[Any]]:
-        """What a process of `node` that starts now writes to. Raises OSError."""
+        """Open the output stream for a node process that is about to start, or raise OSError."""
         if self._files is None:
             yield sys.stderr
             return
@@ -45,13 +44,13 @@ class NodeLogs:
             yield file
 
     def read_exit_reason(self, node: str) -> str:
-        """Why the last process of `node` ended, in its own words; empty if it did not say."""
+        """Return the error that the node's last process logged, or an empty string."""
         lines = self._read_lines(node)
         messages = [line for line in lines if line.startswith(MESSAGE_PREFIX)]
         return "\n".join(messages or _extract_error_reasons(lines)[-1:])[-EXCERPT_BYTES_MAX:]
 
     def read_reason_or_tail(self, node: str) -> str:
-        """The reason, else the end of what it wrote."""
+        """Return the error that the node logged, or else the end of its log."""
         return self.read_exit_reason(node) or "\n".join(self._read_lines(node))[-EXCERPT_BYTES_MAX:]
 
     def _read_lines(self, node: str) -> list[str]:
@@ -63,7 +62,7 @@ class NodeLogs:
 
 
 def _extract_error_reasons(lines: Iterable[str]) -> list[str]:
-    """The reasons of the errors among the events of a log in JSON."""
+    """Return the `reason` field of every error event in JSON log lines."""
     found = []
     for line in lines:
         with contextlib.suppress(ValueError):

@@ -1,7 +1,4 @@
-"""Node processes for the supervisor: the real `World`, and the ways in which a process is tied to its parent.
-
-Rule: effects only, no decisions. It knows how to start a node and how to ask whether it is ready.
-"""
+"""Starts node subprocesses, probes their ports and readiness, and ties their lifetime to the parent's."""
 
 from __future__ import annotations
 
@@ -27,34 +24,42 @@ if TYPE_CHECKING:
 
 
 READINESS_TIMEOUT_SECONDS: Final = 2.0
-"""A node that does not answer its readiness in this time is not ready."""
+"""Timeout of a readiness probe, after which the node counts as not ready."""
 _PR_SET_PDEATHSIG: Final = 1
 
 
 class NodeProcess:
-    """A `Child` of the supervisor around an asyncio subprocess."""
+    """A node that runs as an asyncio subprocess."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
     @property
     def pid(self) -> int:
+        """The node's process ID."""
         return self._process.pid
 
     async def wait(self) -> int:
+        """Wait for the process to exit and return its status (negative for a signal)."""
         return await self._process.wait()
 
     def terminate(self) -> None:
+        """Send SIGTERM unless the process has already exited."""
         with contextlib.suppress(ProcessLookupError):  # ended already: what was asked for
             self._process.terminate()
 
     def kill(self) -> None:
+        """Send SIGKILL unless the process has already exited."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
 
 
 class SubprocessLauncher:
-    """Nodes as processes of this machine. Use as an async context manager; it owns the HTTP session of the readiness checks."""
+    """A launcher that starts nodes as local subprocesses and probes their readiness over HTTP.
+
+    Use it as an async context manager, which owns the HTTP session. `--node NAME` is appended to `command`.
+    `ready_urls` maps each node to a URL that returns 200 once it can serve.
+    """
 
     def __init__(
         self,
@@ -63,8 +68,6 @@ class SubprocessLauncher:
         logs: NodeLogs,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """`command`: to it `--node NAME` is added. `ready_urls`: for each node, what answers 200 when it can serve; `tls`: how to
-        speak to them, if they are https."""
         self._tls = tls
         self._logs = logs
         self._command = tuple(command)
@@ -84,14 +87,18 @@ class SubprocessLauncher:
             await self._http.close()
 
     def now(self) -> float:
+        """Return the event loop's monotonic time in seconds."""
         return asyncio.get_running_loop().time()
 
     async def sleep(self, seconds: float) -> None:
+        """Sleep for the given number of seconds."""
         await asyncio.sleep(seconds)
 
     async def start(self, node: str) -> NodeProcess:
-        """Its own process group: Ctrl-C in the terminal reaches the supervisor only, which then stops nodes in an orderly way.
-        Standard output belongs to the events."""
+        """Start a node in its own process group, with its output redirected to its log.
+
+        Ctrl-C then reaches only the supervisor, which stops the nodes gracefully.
+        """
         with self._logs.open_log(node) as output:
             process = await asyncio.create_subprocess_exec(
                 *self._command,
@@ -105,6 +112,7 @@ class SubprocessLauncher:
         return NodeProcess(process)
 
     async def is_ready(self, node: str) -> bool:
+        """Return whether the node's readiness endpoint responds with 200."""
         import aiohttp
 
         assert self._http is not None, "ProcessWorld is used outside `async with`"  # noqa: S101 -- a caller's mistake
@@ -116,17 +124,19 @@ class SubprocessLauncher:
 
 
 def build_serve_command(config: Path, *, bootstrap: bool) -> tuple[str, ...]:
-    """What starts a node of `config`, with the interpreter that runs now. `-P`: a file in the current directory that happens to be
-    called holdfast.py must not be taken for this package."""
+    """Build the `holdfast serve` command line for the current Python interpreter.
+
+    `-P` keeps a holdfast.py in the working directory from shadowing the package.
+    """
     serve = (sys.executable, "-P", "-m", "holdfast", "serve")
     options = ("--bootstrap",) if bootstrap else ()
     return (*serve, *options, "--supervised-by", str(os.getpid()), "--config", str(config))
 
 
 def find_port_conflict(nodes: Iterable[LocalNode]) -> str | None:
-    """A sentence about the first address that cannot be listened on, or None if all can.
+    """Return an error message for the first node address that cannot be bound, or None.
 
-    Only a courtesy that keeps a mistake from starting half a cluster: a node finds out for itself in any case.
+    This early check only avoids starting half a cluster; each node detects the problem itself too.
     """
     for node in nodes:
         for what, host, port in node.listens:
@@ -154,9 +164,11 @@ def _probe_listen_error(host: str, port: int) -> str | None:
 
 
 def exit_with_parent(parent: int) -> None:
-    """Linux: have the kernel send SIGTERM to this process when its parent dies, so that no node of a killed supervisor keeps its
-    ports. `parent`: its process id; if this process has another parent by now, that one has died. Other systems have no such call,
-    and nothing happens."""
+    """Arrange for this process to receive SIGTERM when its parent dies (Linux only).
+
+    This keeps the nodes of a killed supervisor from holding their ports. If the parent's process ID is no longer
+    `parent`, it has already died.
+    """
     if not sys.platform.startswith("linux"):
         return
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)

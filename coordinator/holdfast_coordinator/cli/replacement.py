@@ -1,14 +1,13 @@
-"""`replace-node NODE --config FILE`: replaces a dead machine by another one, step by step, while the cluster serves.
+"""Replaces a failed node with a new machine while the cluster serves (`holdfast replace-node --config`).
 
-    1  check: every other node answers, is ready, and has the same epoch; they have a leader and are a majority; NODE is down
-    2  each of the others reads the new address from its cluster.yml, one after another, and is checked again
-    3  NODE answers at its new address, with the same epoch
-    4  its empty directory is admitted through the log (as when only a disk was lost)
-    5  NODE is ready: it has all data, and votes from the next term on
+    1  check that the other nodes are ready, share an epoch and a leader, and form a quorum, and that the old node is down
+    2  make the other nodes reload cluster.yml one at a time, repeating the check after each
+    3  wait for the new node to respond at its new address, with the same epoch
+    4  admit its empty data directory through the Raft log, as after a lost disk
+    5  wait until it has caught up; it votes from the next term on
 
-Rule: if a condition is not met, the command ends with a sentence, before the first step or between two steps. Run again, it
-continues from the state of the cluster; nothing is stored here. docs/operations/replacing-a-node.md says why each step is safe by itself.
-The responses of the nodes and the time come in through `ReplacementApi`.
+A failed precondition stops the procedure between steps. No progress is stored: a second run resumes from the cluster's
+state. docs/operations/replacing-a-node.md explains why each step is safe.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ POLL_INTERVAL_SECONDS: Final = 0.5
 
 
 class UnsafeReplacementError(Exception):
-    """The next step is not safe and was not done. The text tells the operator what to mend before the next attempt."""
+    """A node replacement stopped before an unsafe step; the message says what to fix."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """Where a node is, as cluster.yml says: a URL, and host and port."""
+    """A node's HTTP URL and Raft `host:port`."""
 
     http: str
     raft: str
@@ -48,7 +47,10 @@ class NodeAddresses:
 
 @dataclass(frozen=True, slots=True)
 class ReplacementPlan:
-    """What is to become of `node`. `without`: other nodes that are known to be down, and are not asked."""
+    """The node to replace and the cluster configuration that should result.
+
+    `without` names other nodes that are known to be down and are not contacted.
+    """
 
     cluster: str
     epoch: int
@@ -58,12 +60,13 @@ class ReplacementPlan:
 
     @property
     def other_nodes(self) -> list[str]:
+        """The names of all nodes except the one being replaced and those known to be down."""
         return [each for each in self.addresses if each != self.node and each not in self.without]
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """The response of one node: the fields of `GET /v1/cluster`, and whether it is ready."""
+    """One node's view of the cluster, from `GET /v1/cluster`, and its readiness."""
 
     cluster: str
     epoch: int
@@ -74,28 +77,28 @@ class NodeStatus:
 
 
 class ReplacementApi(Protocol):
-    """The cluster, and the clock."""
+    """The cluster requests and the timer that a node replacement needs."""
 
     async def fetch_status(self, node: str) -> NodeStatus | None:
-        """None: it does not answer."""
+        """Return a node's status, or None if it does not respond."""
 
     async def reload(self, node: str) -> str | None:
-        """Have it read its cluster.yml. The sentence with which it refuses; None: it has."""
+        """Make a node reload cluster.yml; return its error message, or None on success."""
 
     async def admit(self, by: str, node: str) -> str | None:
-        """Have `by` admit `node`. The sentence with which it refuses; None: it is admitted."""
+        """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
 
     async def is_listening(self, address: str) -> bool:
-        """Whether anybody accepts connections there."""
+        """Return whether `address` accepts TCP connections."""
 
     async def wait(self) -> bool:
-        """Let a moment pass. False: all the time there was has passed."""
+        """Sleep for one poll interval, and return False once the deadline has passed."""
 
 
 async def replace_machine(
     plan: ReplacementPlan, api: ReplacementApi, report_progress: Callable[[str], None]
 ) -> None:
-    """Do what is left to be done. Raises `UnsafeReplacementError`."""
+    """Carry out the remaining steps of a node replacement, or raise `UnsafeReplacementError`."""
     reported = await check_other_nodes(plan, api)
     if all(
         _is_connected_to_replacement(plan, each) for each in reported.values()
@@ -118,7 +121,10 @@ async def replace_machine(
 
 
 async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[str, NodeStatus]:
-    """The reports of the other nodes, if it is safe to continue. Raises `UnsafeReplacementError`."""
+    """Check that the surviving nodes form a healthy quorum, and return their statuses.
+
+    Raises `UnsafeReplacementError` otherwise.
+    """
     others = plan.other_nodes
     majority = len(plan.addresses) // 2 + 1
     if len(others) < majority:
@@ -146,7 +152,7 @@ async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[
 
 
 def _find_replacement_blocker(plan: ReplacementPlan, reported: NodeStatus) -> str | None:
-    """Why this node's state does not allow the replacement of `plan.node`."""
+    """Return why a surviving node's status prevents the replacement, or None."""
     if reported.cluster != plan.cluster:
         return f"is of cluster {reported.cluster}, and the file of {plan.cluster}"
     if reported.epoch not in (plan.epoch - 1, plan.epoch):
@@ -171,7 +177,10 @@ def _find_replacement_blocker(plan: ReplacementPlan, reported: NodeStatus) -> st
 async def _check_old_node_stopped(
     plan: ReplacementPlan, api: ReplacementApi, reported: Mapping[str, NodeStatus]
 ) -> None:
-    """The old node must be down: otherwise the new one would replace it, and entries that only the old one has would be lost."""
+    """Raise `UnsafeReplacementError` unless the node being replaced is down.
+
+    Replacing a running node would lose the log entries that only it has.
+    """
     new = plan.addresses[plan.node]
     old: set[str] = set()
     for name, each in reported.items():
@@ -235,8 +244,11 @@ async def _wait_until_started(
 
 
 async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool:
-    """False: it came back with the directory that the cluster knows. A node that is not connected with the new one yet refuses, and
-    so does one that has admitted it already."""
+    """Admit the new node to the cluster; return False if it kept its data and needs no admission.
+
+    Every peer is tried, because one that is not yet connected to the new node, or has already admitted it, rejects the
+    request.
+    """
     while True:
         await check_other_nodes(plan, api)
         refusals = []
@@ -259,24 +271,24 @@ async def _wait_until_ready(plan: ReplacementPlan, api: ReplacementApi) -> None:
 
 
 def _host_and_port(url: str) -> str:
-    """Host and port of a URL."""
+    """Return the `host:port` part of a base URL."""
     return url.partition("://")[2].rstrip("/")
 
 
 class PollTimer:
-    """How long a person waits."""
+    """A timer that paces a polling loop and tracks its deadline."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds  # noqa: TID251 - a person's time
 
     async def wait(self) -> bool:
-        """Let a moment pass. False: all the time there was has passed."""
+        """Sleep for one poll interval, and return False once the deadline has passed."""
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
         return time.monotonic() < self._deadline  # noqa: TID251 - a person's time
 
 
 class HttpReplacementApi(PollTimer):
-    """Fulfils `ReplacementApi` for a running cluster. `addresses`: where to ask each node."""
+    """The HTTP client that carries out node replacement requests on a running cluster."""
 
     def __init__(
         self,
@@ -289,6 +301,7 @@ class HttpReplacementApi(PollTimer):
         self._addresses = addresses
 
     async def fetch_status(self, node: str) -> NodeStatus | None:
+        """Return a node's status, or None if it does not respond."""
         status, view = await self._request("GET", node, f"{wire.API_PREFIX}/cluster")
         if status != 200:
             return None
@@ -304,15 +317,18 @@ class HttpReplacementApi(PollTimer):
         )
 
     async def reload(self, node: str) -> str | None:
+        """Make a node reload cluster.yml; return its error message, or None on success."""
         status, payload = await self._request("POST", node, f"{wire.API_PREFIX}/cluster/reload")
         return None if status == 200 else _error_detail(status, payload)
 
     async def admit(self, by: str, node: str) -> str | None:
+        """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
         path = f"{wire.API_PREFIX}/cluster/replace-node"
         status, payload = await self._request("POST", by, path, {"node": node})
         return None if status == 200 else _error_detail(status, payload)
 
     async def is_listening(self, address: str) -> bool:
+        """Return whether `address` accepts TCP connections."""
         host, _, port = address.rpartition(":")
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
@@ -325,7 +341,7 @@ class HttpReplacementApi(PollTimer):
     async def _request(
         self, method: str, node: str, path: str, body: dict[str, Any] | None = None
     ) -> tuple[int, dict[str, Any]]:
-        """Status and answer; 0: there was none."""
+        """Send a request to a node and return the HTTP status (0 if there was no response) and JSON body."""
         import aiohttp
 
         url = f"{self._addresses[node].http.rstrip('/')}{path}"
@@ -343,7 +359,7 @@ def _error_detail(status: int, payload: Mapping[str, Any]) -> str:
 async def replace_over_http(
     plan: ReplacementPlan, wait_seconds: float, report_progress: Callable[[str], None]
 ) -> None:
-    """The whole of it, against the cluster that `plan` names. Raises `UnsafeReplacementError`."""
+    """Replace a node of a running cluster, or raise `UnsafeReplacementError`."""
     import aiohttp
 
     timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)
@@ -355,7 +371,7 @@ async def replace_over_http(
 
 @handle_server_errors()
 def plan_replacement(config: ClusterConfig, node: str, without: frozenset[str]) -> ReplacementPlan:
-    """How `node` comes back at the address that `config` has for it. Raises Refusal: there is no such node."""
+    """Build the plan for moving `node` to its address in `config`, or exit if a node name is unknown."""
     for name in (node, *without):
         config.node(name)
     return ReplacementPlan(
@@ -364,7 +380,7 @@ def plan_replacement(config: ClusterConfig, node: str, without: frozenset[str]) 
 
 
 def addresses_by_node(config: ClusterConfig) -> dict[str, NodeAddresses]:
-    """Where each node is, by its name."""
+    """Return the HTTP and Raft addresses of each configured node, keyed by name."""
     return {
         each.name: NodeAddresses(config.http_url(each), str(each.raft)) for each in config.nodes
     }

@@ -1,10 +1,8 @@
-"""Keeps the nodes of one cluster running on this machine: what `holdfast up` does.
+"""The process supervisor that keeps the nodes of `holdfast up` running.
 
-Rule: each node has a task that starts it, waits until it is ready, and starts it again when it dies, after a pause that doubles
-with each quick death. If a node exits by itself before it was ever ready (a wrong data directory, a port in use), the whole start
-is given up.
-
-Processes, HTTP and time come in through `NodeLauncher`, so that a test drives it with a clock of its own.
+One task per node starts it, waits for readiness, and restarts it with exponential backoff. If a node exits with an
+error before it was ever ready, the whole start is aborted. Processes and time come from a `NodeLauncher`, which tests
+replace.
 """
 
 from __future__ import annotations
@@ -21,16 +19,16 @@ if TYPE_CHECKING:
 
 
 RESTART_SECONDS_MIN: Final = 1.0
-"""The first pause: long enough to read what happened, short enough that a killed leader is back within an election or two."""
+"""Initial restart delay: time to read the message, yet a killed leader is back within an election or two."""
 RESTART_SECONDS_MAX: Final = 30.0
-"""A node that cannot stay up costs one start in half a minute, no more."""
+"""Maximum delay between restarts of a node that keeps crashing."""
 BACKOFF_RESET_SECONDS: Final = 60.0
-"""After a node has run this long, the next pause is the first one again."""
+"""Uptime after which a node's restart delay returns to the minimum."""
 READY_POLL_SECONDS: Final = 0.1
 SLOW_START_SECONDS: Final = 15.0
-"""After this time a start reports which nodes are not ready."""
+"""Time after start-up at which the supervisor reports the nodes that are still not ready."""
 STOP_SECONDS_MAX: Final = 10.0
-"""A node that has not ended this long after SIGTERM is killed. Its journal survives that."""
+"""Time that a node gets to exit after SIGTERM before it is killed; its journal survives the kill."""
 
 
 class ChildProcess(Protocol):
@@ -40,39 +38,44 @@ class ChildProcess(Protocol):
     def pid(self) -> int: ...
 
     async def wait(self) -> int:
-        """The exit status; negative for a signal. May be awaited by several, and again after the end."""
+        """Wait for the process to exit and return its status (negative for a signal).
+
+        May be awaited concurrently, and again after the exit.
+        """
         ...
 
     def terminate(self) -> None:
-        """Ask it to end. Harmless if it has ended."""
+        """Request a graceful exit unless the process has already exited."""
         ...
 
     def kill(self) -> None:
-        """End it. Harmless if it has ended."""
+        """Kill the process unless it has already exited."""
         ...
 
 
 class NodeLauncher(Protocol):
-    """Everything outside: processes, readiness, time."""
+    """The interface through which the supervisor starts nodes, probes their readiness and reads the time."""
 
     def now(self) -> float:
-        """Seconds on a clock that never goes back."""
+        """Return monotonic time in seconds."""
         ...
 
-    async def sleep(self, seconds: float) -> None: ...
+    async def sleep(self, seconds: float) -> None:
+        """Sleep for the given number of seconds."""
+        ...
 
     async def start(self, node: str) -> ChildProcess:
-        """Raises OSError when no process can be made."""
+        """Start a node's process, or raise OSError."""
         ...
 
     async def is_ready(self, node: str) -> bool:
-        """Whether the node answers that it can serve. Never raises; False if there is no response."""
+        """Return whether the node reports that it can serve requests; False if it does not respond."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class SupervisorEvent:
-    """A change that is reported to the user. Fields that do not apply to `event` are None."""
+    """A node lifecycle event, such as a start or a crash; fields that do not apply are None."""
 
     event: Literal[
         "started",
@@ -87,16 +90,18 @@ class SupervisorEvent:
     ]
     node: str | None = None
     pid: int | None = None
+    """The node's process ID."""
     how: str | None = None
     after_seconds: float | None = None
     nodes: tuple[str, ...] | None = None
 
     def as_json(self) -> dict[str, Any]:
+        """Return the event's fields that are set, for `--json` output."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
 
 def describe_exit_status(status: int) -> str:
-    """How a process ended, in words: `exit code 3`, `signal 9 (SIGKILL)`."""
+    """Describe a process's exit status, such as `exit code 3` or `signal 9 (SIGKILL)`."""
     if status >= 0:
         return f"exit code {status}"
     try:
@@ -106,9 +111,9 @@ def describe_exit_status(status: int) -> str:
 
 
 class Supervisor:
-    """Runs the nodes until `request_stop`, or until there is nothing left to run.
+    """A supervisor that runs and restarts node processes until it is stopped or none is left.
 
-    `report` is called with every `SupervisorEvent`, from the event loop; it must not block.
+    `report` is called on the event loop with every `SupervisorEvent` and must not block.
     """
 
     def __init__(
@@ -129,7 +134,7 @@ class Supervisor:
         self._exit_code = exit_codes.OK
 
     def request_stop(self) -> None:
-        """End every node in an orderly way; asked a second time, at once."""
+        """Stop all nodes gracefully, or kill them if a stop was already requested."""
         if self._stop.is_set():
             self._force_stop.set()
         else:
@@ -137,7 +142,10 @@ class Supervisor:
             self._stop.set()
 
     async def run(self) -> int:
-        """The exit code: 0 after a requested stop, else that of the node that refused to start, or 1 if all are dead."""
+        """Supervise the nodes until all have exited, and return the command's exit code.
+
+        The code is 0 after a requested stop, the node's own if one failed to start, and 1 if all died.
+        """
         reminder = asyncio.create_task(self._report_slow_start())
         try:
             async with asyncio.TaskGroup() as keepers:
@@ -190,7 +198,7 @@ class Supervisor:
             self._stop.set()
 
     async def _wait_for_exit(self, node: str, child: ChildProcess) -> int | None:
-        """The status with which the child ended by itself; None if it was ended here because of a stop."""
+        """Wait for a node to exit and return its status, or stop it on shutdown and return None."""
         readiness = asyncio.create_task(self._poll_readiness(node))
         try:
             await self._wait_for_first(child.wait(), self._stop.wait())
@@ -220,7 +228,7 @@ class Supervisor:
 
     @staticmethod
     async def _wait_for_first(*awaitables: Awaitable[object]) -> None:
-        """Returns when one of them is done; the others are cancelled."""
+        """Wait until one of the awaitables completes, then cancel the rest."""
         tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

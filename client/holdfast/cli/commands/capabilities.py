@@ -1,7 +1,7 @@
-"""`capabilities`: what the store behind an address guarantees.
+"""The `holdfast capabilities` command, which shows the guarantees of each lock store.
 
-The guarantees are data of the library. Only with `redis://` the server is asked what it is: a Redis, or the port of a cluster for
-clients of Redis. If it does not answer, it counts as a Redis, and a warning says so.
+The guarantees are static data. Only a `redis://` server is contacted, to distinguish Redis from a cluster's
+Redis-compatible port. If it does not respond, Redis is assumed, with a warning.
 """
 
 from __future__ import annotations
@@ -42,11 +42,14 @@ if TYPE_CHECKING:
 )
 @json_option
 def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> None:
-    """Show the promises of the store at URL (of all stores without it).
+    """Show the guarantees of the lock store at URL (default: all stores).
 
     \b
-    Exit codes: 0 it promises what is required; 1 it promises less; 2 no such store, capability or value.
-    """
+    Exit codes:
+      0  the store meets every --require
+      1  the store does not meet a requirement
+      2  unknown store, capability or value
+    """  # noqa: D301 - click reads the backspace
     try:
         stores = data.ALL if url is None else (_detect_capabilities(url),)
         for each in stores:
@@ -65,7 +68,7 @@ def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> No
 
 
 def _print_tables(stores: Sequence[data.Capabilities]) -> None:
-    """One table, or as many as the width of the terminal takes without breaking a word."""
+    """Print the stores' guarantees, split into as many tables as the terminal's width requires."""
     output = create_console()
     unbounded = output.options.update(width=UNLIMITED_WIDTH)
     for count in range(1, len(stores) + 1):
@@ -91,7 +94,7 @@ def _build_table(stores: Sequence[data.Capabilities]) -> Table:
 
 
 def _detect_capabilities(url: str) -> data.Capabilities:
-    """Raises as `capabilities_of`."""
+    """Return the guarantees of the store at `url`, probing a Redis address for a Holdfast cluster."""
     address = parse_store(url)
     if address is None or address.capabilities is not data.REDIS:
         return capabilities_of(url)

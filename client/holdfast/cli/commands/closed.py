@@ -1,4 +1,4 @@
-"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+"""The `holdfast closed` command, which lists keys that cannot be acquired."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def closed(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """List the keys that begin with PREFIX and are closed: done, in doubt, or delayed after an unclean end.
+    """List the keys under PREFIX that cannot be acquired: done, in doubt, or delayed after a holder died.
 
     A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
     marks it done.

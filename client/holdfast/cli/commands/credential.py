@@ -1,4 +1,4 @@
-"""`credential`: make a bearer token, and its digest for cluster.yml. Nothing is sent or stored."""
+"""The `holdfast credential` commands, which generate and hash bearer tokens offline."""
 
 from __future__ import annotations
 
@@ -15,21 +15,26 @@ from holdfast.cli.output import fail, print_json
 from holdfast.connection.credentials import BEARER_BYTES_MAX, bearer_token
 
 BEARER_PREFIX: Final = "holdfast_"
-"""So that programs which look for secrets in repositories and logs can find one."""
+"""Prefix of generated bearer tokens, by which secret scanners can recognize them."""
 
 RANDOM_BYTES: Final = 32
 
 
 @click.group(short_help="Make a bearer token and its digest.")
 def credential() -> None:
-    """Bearer tokens, by which callers prove who they are. The cluster knows only their digests (`access` in cluster.yml)."""
+    """Generate and hash the bearer tokens that authenticate clients.
+
+    The cluster stores only their SHA-256 digests, under `access` in cluster.yml.
+    """
 
 
 @credential.command("new", short_help="A new one: random, and kept nowhere.")
 @json_option
 def new(as_json: bool) -> None:
-    """Print a new bearer token of 256 random bits, and its digest. The token is for the caller (HOLDFAST_BEARER_FILE); the digest
-    goes into `bearer_sha256` of its identity, on every node."""
+    """Print a new 256-bit random bearer token and its digest.
+
+    Give the token to the client (HOLDFAST_BEARER_FILE). Add the digest to the identity's `bearer_sha256` on every node.
+    """
     token = BEARER_PREFIX + secrets.token_urlsafe(RANDOM_BYTES)
     if as_json:
         print_json({"bearer": token, "sha256": hash_token(token)})
@@ -40,8 +45,10 @@ def new(as_json: bool) -> None:
 
 @credential.command("digest", short_help="The digest of a bearer token.")
 def digest() -> None:
-    """Read a bearer token from standard input and print its digest, for one that was made elsewhere. It has to be random and long:
-    a token that can be remembered can be guessed from its digest."""
+    """Read an existing bearer token from standard input and print its SHA-256 digest.
+
+    The token must be long and random: a memorable one can be guessed from its digest.
+    """
     try:
         token = bearer_token(sys.stdin.buffer.read(BEARER_BYTES_MAX))
     except ValueError as error:
@@ -50,4 +57,5 @@ def digest() -> None:
 
 
 def hash_token(token: str) -> str:
+    """Return the SHA-256 digest of a bearer token in hexadecimal."""
     return hashlib.sha256(token.encode()).hexdigest()

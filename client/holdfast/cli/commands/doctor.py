@@ -1,4 +1,4 @@
-"""`doctor`: asks every node twice, and says what is wrong and what to do. Changes nothing in the cluster."""
+"""The `holdfast doctor` command, which runs read-only health checks on a cluster."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from holdfast.cli.rounds import collect_reports
 from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
-"""Between the two looks. On one network, where an answer takes a millisecond, clocks are compared to a thousandth."""
+"""Default time between the two polls; enough to measure clock drift to 0.1 % on a local network."""
 PROBE_SYNCS: Final = 50
 PROBE_BYTES: Final = 4096
-"""Of each write: a small group of journal records."""
+"""Size of each write in the disk latency test, about one small batch of journal records."""
 _sync_file: Final = getattr(os, "fdatasync", os.fsync)
-"""macOS has the second one only."""
+"""The call that flushes a file to disk: fdatasync, or fsync on macOS."""
 SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 
 
@@ -54,13 +54,17 @@ SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 @endpoints_option
 @json_option
 def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool) -> None:
-    """Look at every node that --endpoints names: whether it answers, leads or follows, and keeps up; whether a majority is at risk;
-    how its disk syncs; how fast its clock runs against the others'; versions and format levels; certificates near their end;
-    settings that differ; done records near their limits. Each finding says what to do.
+    """Check the health of every node in --endpoints and suggest a remedy for each problem.
+
+    The checks cover reachability, leadership, replication lag, quorum, disk latency and space, clock drift, versions
+    and format levels, certificate expiry, differing settings, and the limits on stored results.
 
     \b
-    Exit codes: 0 nothing is bad (there may be warnings); 1 something is; 69 no node answered.
-    """
+    Exit codes:
+      0   no critical problem (there may be warnings)
+      1   a critical problem was found
+      69  no node responded
+    """  # noqa: D301 - click reads the backspace
     findings = run_async(_poll_and_diagnose(endpoints, seconds))
     if data_dir is not None:
         findings.append(measure_disk(data_dir))
@@ -92,7 +96,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
 
 
 def measure_disk(directory: Path) -> Finding:
-    """Some small writes, each synced as the journal syncs; the file is gone afterwards."""
+    """Measure the fsync latency in `directory` with small writes to a temporary file."""
     clock = BootClock()
     times = []
     try:

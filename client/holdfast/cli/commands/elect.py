@@ -1,8 +1,4 @@
-"""`lock` and `elect`: run a command while holding a lock. Options and exit codes follow flock(1).
-
-Rule: the command never runs without the lock. It is started after the grant and stopped when the lock is lost; in all other cases
-its own exit status is returned. Messages go to standard error, because standard output belongs to the command.
-"""
+"""The `holdfast elect` command, which runs a program as the leader of an election."""
 
 from __future__ import annotations
 
@@ -44,15 +40,17 @@ def elect(
     name: str,
     command: tuple[str, ...],
 ) -> None:
-    """Campaign in the election NAME, run COMMAND as the leader, resign when it ends.
+    """Campaign in the election NAME, run COMMAND as the leader, and resign when it exits.
 
     \b
       holdfast elect scheduler -- python scheduler.py
 
-    The leader holds the key NAME. HOLDFAST_TOKEN and HOLDFAST_FENCE of COMMAND are the epoch, which is greater than that of every
-    earlier leader; the systems that COMMAND writes to must refuse a lower one. Everything else, exit codes included, is as in
-    `holdfast lock`: 75 if the leadership was lost and COMMAND was stopped. Run it in a loop to campaign again.
-    """
+    The leader holds the lock NAME. COMMAND receives the leadership epoch in HOLDFAST_TOKEN and HOLDFAST_FENCE. The
+    epoch is greater than that of every earlier leader, and the systems that COMMAND writes to must reject lower ones.
+
+    Signals and exit codes work as in `holdfast lock`: 75 means that leadership was lost and COMMAND was stopped. Run
+    this command in a loop to campaign again.
+    """  # noqa: D301 - click reads the backspace
     request = LockRequest(
         endpoints=endpoints,
         key=name,

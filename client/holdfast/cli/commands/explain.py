@@ -1,4 +1,4 @@
-"""`explain`: who holds a key, and what each waiter waits for. Changes nothing."""
+"""The `holdfast explain` command, which shows a lock's holders and what blocks each waiter."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 @endpoints_option
 @json_option
 def explain(key: str, endpoints: str, as_json: bool) -> None:
-    """Explain KEY: who holds it, since when and until when, who waits, for whose hold each waits, and how long its grants have
-    taken."""
+    """Show the holders of KEY, what blocks each waiter, and past wait and hold times."""
     explanation = run_async(_fetch_explanation(endpoints, key))
     if as_json:
         print_json(explanation.raw)
@@ -51,7 +50,7 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
 
 
 def format_grant_statistics(explanation: holdfast.Explanation) -> str:
-    """How long grants have taken."""
+    """Format a lock's number of grants with their median and longest wait and hold times."""
     if not explanation.grants:
         return f"no grants of it are kept (since revision {explanation.since})"
     grants = "1 grant" if explanation.grants == 1 else f"{explanation.grants} grants"

@@ -1,4 +1,4 @@
-"""`force` and `resolve`: an operator ends a hold, or settles a key that is in doubt. The history records who did it, and why."""
+"""The `holdfast force` command, which releases a lock held by another owner."""
 
 from __future__ import annotations
 
@@ -41,15 +41,19 @@ def force(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """End the hold of KEY, and grant KEY to the next waiter.
+    """Forcibly release KEY and grant it to the next waiter.
 
-    The old holder may still be working: it learns of this with its next renewal, but only the resource can refuse its writes. So
-    the response has a `floor`, a new token: the resource must refuse every lower one. --ledger reports it to a payment ledger; to
-    other systems you report it yourself. The same call with the --token of the ended hold returns the same floor.
+    The old holder may keep working until its next lease renewal, and only the protected resource can reject its writes.
+    This command therefore prints a `floor`: a new fencing token, below which the resource must reject all writes.
+    --ledger passes the floor to a payment ledger; pass it to other systems yourself. Repeating the command with the
+    released hold's --token returns the same floor.
 
     \b
-    Exit codes: 0 done (also in the ledger); 1 there is no such hold, or the ledger was not reached; 69 no node answered.
-    """
+    Exit codes:
+      0   the lock was released (and the ledger updated)
+      1   no such hold, or the ledger was unreachable
+      69  no node responded
+    """  # noqa: D301 - click reads the backspace
     if ledger is not None:
         require_ledger()
     ended = run_async(_force_release(endpoints, key, reason, operator, token))

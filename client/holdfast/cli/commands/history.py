@@ -1,4 +1,4 @@
-"""`history`: the history of a key; the whole event log as a file; and whether such a file is unchanged (offline)."""
+"""The `holdfast history` commands, which show, export and verify the log of lock events."""
 
 from __future__ import annotations
 
@@ -27,19 +27,20 @@ if TYPE_CHECKING:
 
 DATE_DIGITS: Final = 8
 SECOND_DIGITS: Final = (9, 10)
-"""Unix seconds from 1973 to 2286."""
+"""Digit counts of a Unix timestamp in seconds, for the years 1973 to 2286."""
 MILLISECOND_DIGITS: Final = 13
-"""As `wall_ms` of a record has them, from 2001 to 2286."""
+"""Digit count of a Unix timestamp in milliseconds, for the years 2001 to 2286."""
 
 
 class TimestampType(click.ParamType[datetime]):
-    """A time of day: ISO 8601, or Unix seconds or milliseconds. Without a zone it is UTC, on every machine."""
+    """A timestamp argument in ISO 8601, Unix seconds or Unix milliseconds; UTC unless it names a zone."""
 
     name = "time"
 
     def convert(
         self, value: str | datetime, param: click.Parameter | None, ctx: click.Context | None
     ) -> datetime:
+        """Parse the argument into a timezone-aware datetime, or raise a usage error."""
         if isinstance(value, datetime):
             return value
         moment = _parse_timestamp(as_seen(value))
@@ -51,7 +52,10 @@ class TimestampType(click.ParamType[datetime]):
 
 
 def _parse_timestamp(text: str) -> datetime | None:
-    """Only a number with this many digits is a time: 20261124 is a day, not a second of 1970. None: it is no time."""
+    """Parse an ISO 8601 or Unix timestamp, or return None if it is invalid.
+
+    The digit count decides what a number means: 20261124 is a date, not a second in 1970.
+    """
     whole = text.partition(".")[0]
     try:
         if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
@@ -68,13 +72,13 @@ def _parse_timestamp(text: str) -> datetime | None:
     cls=DefaultCommandGroup, default_command="of", short_help="Who held a key, and how that ended."
 )
 def history() -> None:
-    """What happened, as far back as the cluster keeps it.
+    """Show, export or verify the lock events that the cluster retains.
 
     \b
       holdfast history KEY --since 2026-11-24T09:00    (or: holdfast history of KEY, for a key named like a command)
       holdfast history export events.jsonl
       holdfast history verify events.jsonl
-    """
+    """  # noqa: D301 - click reads the backspace
 
 
 @history.command("of", short_help="The history of a key.")
@@ -88,8 +92,11 @@ def history() -> None:
 def show_key_history(
     key: str, since: datetime | None, until: datetime | None, endpoints: str, as_json: bool
 ) -> None:
-    """Show what happened to KEY, oldest first. Times are those of the leader's clock then; the order is that of the log. Late
-    writes that a ledger has refused and reported follow at the end. --json: one record a line, without late writes."""
+    """Show the events of KEY, oldest first.
+
+    Events are in log order, with timestamps from the leader's clock. Stale writes that a ledger rejected and reported
+    are listed last. --json prints one event per line and omits those writes.
+    """
     run_async(_print_history(endpoints, key, since, until, as_json))
 
 
@@ -118,12 +125,16 @@ async def _print_history(
 @endpoints_option
 @json_option
 def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
-    """Write what the cluster keeps to FILE, as JSON Lines with the hashes by which it can be checked. FILE appears when it is
-    complete and checked, not before.
+    """Export all retained events to FILE as JSON Lines, with hashes for verification.
+
+    FILE is created only after the export is complete and verified.
 
     \b
-    Exit codes: 0 written; 1 what came does not check; 69 no node answered, or it broke off.
-    """
+    Exit codes:
+      0   the file was written
+      1   the export failed verification
+      69  no node responded, or the transfer was interrupted
+    """  # noqa: D301 - click reads the backspace
     partial = file.with_name(file.name + ".partial")
     try:
         run_async(_download_history(endpoints, partial, after))
@@ -147,14 +158,16 @@ async def _download_history(endpoints: str, file: Path, after: int) -> None:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @json_option
 def verify_export(file: Path, as_json: bool) -> None:
-    """Check FILE without the cluster: that no record in it was changed, left out or put in.
+    """Verify offline that no record of an exported history FILE was changed, removed or inserted.
 
-    The records of the last block are not covered by a hash yet, and are counted as such. A chain that was forged as a whole is
-    only found by its head: compare it with one that you noted elsewhere, or with `before` of a later file.
+    Records in the last block are not yet covered by a hash and are counted separately. To detect a completely forged
+    hash chain, compare its head with one that you recorded elsewhere, or with `before` in a later export.
 
     \b
-    Exit codes: 0 it is whole; 1 it is not: standard error names the line, and the revision from which on nothing can be trusted.
-    """
+    Exit codes:
+      0  the file is intact
+      1  verification failed (standard error names the line and the first untrusted revision)
+    """  # noqa: D301 - click reads the backspace
     _print_verification(file, _verify_or_exit(file, as_json), as_json)
 
 

@@ -1,8 +1,4 @@
-"""`lock` and `elect`: run a command while holding a lock. Options and exit codes follow flock(1).
-
-Rule: the command never runs without the lock. It is started after the grant and stopped when the lock is lost; in all other cases
-its own exit status is returned. Messages go to standard error, because standard output belongs to the command.
-"""
+"""The `holdfast lock` command, which runs a program under a lock, with the options and exit codes of flock(1)."""
 
 from __future__ import annotations
 
@@ -109,31 +105,35 @@ def lock(
     key: str,
     command: tuple[str, ...],
 ) -> None:
-    """Acquire KEY, run COMMAND, release KEY.
+    """Acquire the lock KEY, run COMMAND, and release the lock.
 
     \b
       holdfast lock -n nightly-report -- ./report.sh
       holdfast lock -w 30 -E 99 payments/1234/collect -- python collect.py 1234
       holdfast lock --holders 3 psp -- python reconcile.py
 
-    COMMAND runs in a process group of its own, with HOLDFAST_LOCK (the key), HOLDFAST_TOKEN (the number of the grant),
-    HOLDFAST_FENCE (give it to the system that the lock protects, which must refuse a lower one; not set with --holders) and
-    HOLDFAST_DEADLINE (when the lock ends if renewals fail: seconds on CLOCK_BOOTTIME, the first number of
-    /proc/uptime). Signals are passed on to it; a signal before the lock is acquired ends the waiting.
-
-    The hold is recorded as failed unless COMMAND exits with 0 and was not asked to stop. HOLDFAST_PREVIOUS tells the next COMMAND
-    how the last hold ended: released, completed, failed, expired or forced; empty if unknown.
+    COMMAND runs in its own process group, and signals are forwarded to it. A signal that arrives before the lock is
+    acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been signalled
+    to stop.
 
     \b
-    Exit codes: that of COMMAND, or 128+n if signal n killed it; and:
-      1 (or -E)  the key is held (or was for all of -w), closed, in doubt, or done already; COMMAND was not run
-      2          wrong arguments, or no right to KEY; COMMAND was not run
-      69         no node answered, or none could, or a limit is reached; COMMAND was not run
-      75         the lock was lost; COMMAND was stopped (SIGTERM, after --grace SIGKILL)
+    Environment of COMMAND:
+      HOLDFAST_LOCK      the key
+      HOLDFAST_TOKEN     the number of this grant
+      HOLDFAST_FENCE     the fencing token; the protected system must reject lower ones (not set with --holders)
+      HOLDFAST_DEADLINE  when the lock expires unless renewed, in seconds on CLOCK_BOOTTIME (as in /proc/uptime)
+      HOLDFAST_PREVIOUS  how the last hold ended: released, completed, failed, expired or forced (empty if unknown)
+
+    \b
+    Exit codes: that of COMMAND (128+n if signal n killed it), or:
+      1 (or -E)  KEY is held (or -w timed out), closed, in doubt or already done; COMMAND was not run
+      2          invalid arguments, or no permission for KEY; COMMAND was not run
+      69         the cluster is unavailable, or a limit is reached; COMMAND was not run
+      75         the lock was lost; COMMAND was stopped (SIGTERM, then SIGKILL after --grace)
       126        COMMAND cannot be executed
       127        COMMAND does not exist
-      128+n      signal n ended the waiting; COMMAND was not run
-    """
+      128+n      signal n cancelled the wait; COMMAND was not run
+    """  # noqa: D301 - click reads the backspace
     if nonblock and wait is not None:
         raise click.UsageError("-n and -w exclude each other: -n does not wait at all")
     if delay is not None and on_unclean not in (None, "delay"):

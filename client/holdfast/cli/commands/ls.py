@@ -1,4 +1,4 @@
-"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+"""The `holdfast ls` command, which lists the locks that have holders or waiters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from holdfast.reading.escaping import escaped
 @endpoints_option
 @json_option
 def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:
-    """List the locks whose keys begin with PREFIX (all of them without it), in the order of their keys."""
+    """List the locks whose keys start with PREFIX (default: all), sorted by key."""
     page = run_async(_list_locks(endpoints, prefix, limit, after))
     if as_json:
         print_json(page.raw)

@@ -1,4 +1,4 @@
-"""`force` and `resolve`: an operator ends a hold, or settles a key that is in doubt. The history records who did it, and why."""
+"""The `holdfast resolve` command, which reopens a blocked key or marks its work as done."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def resolve(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Resolve KEY, which the hold of TOKEN left in doubt, delayed, or done. First check whether that holder did its work.
+    """Reopen KEY, or mark its work as done, after a holder left it in doubt, delayed or done.
+
+    First check whether the holder with that --token did its work.
 
     If it did not, omit --result: KEY is reopened, and the next request RUNS THE WORK AGAIN. A `once` function does so without
     calling `recover`.
@@ -61,8 +63,12 @@ def resolve(
         --result '{"charge": "ch_1"}'
 
     \b
-    Exit codes: 0 resolved; 1 nothing to resolve under that token, or refused; 2 wrong arguments; 69 no node answered.
-    """
+    Exit codes:
+      0   the key was resolved
+      1   nothing to resolve under that token, or the request was rejected
+      2   invalid arguments
+      69  no node responded
+    """  # noqa: D301 - click reads the backspace
     if retain is not None and result is None:
         raise click.UsageError("--retain needs --result; omit both to reopen the key")
 

@@ -1,4 +1,4 @@
-"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+"""The `holdfast show` command, which prints the state of one lock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from holdfast.cli.output import print_json, print_line
 @endpoints_option
 @json_option
 def show(key: str, endpoints: str, as_json: bool) -> None:
-    """Show who holds KEY, who waits for it, in the order of the queue, why it is closed, if it is, and its last checkpoint."""
+    """Show the holders, wait queue and last checkpoint of KEY, or the reason it is closed."""
     lock = run_async(_read_lock(endpoints, key))
     if as_json:
         print_json(lock.raw)

@@ -1,4 +1,4 @@
-"""`status`, `ls`, `show` and `closed`: they change nothing. Every read is linearizable unless it says otherwise."""
+"""The `holdfast status` command, which shows the leader and the state of each node."""
 
 from __future__ import annotations
 
@@ -28,11 +28,13 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 @endpoints_option
 @json_option
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
-    """Ask every node how it sees the cluster.
+    """Show the cluster's leader and each node's state and log position.
 
     \b
-    Exit codes: 0 some node knows a leader; 69 none does, or none answered: no lock can be granted now.
-    """
+    Exit codes:
+      0   at least one node knows a leader
+      69  no node responded or there is no leader, so no lock can be granted
+    """  # noqa: D301 - click reads the backspace
     if watch:
         from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
 

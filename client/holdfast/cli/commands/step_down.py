@@ -1,4 +1,4 @@
-"""`step-down` and `replace-node`: transfer the leadership, and admit a node that has lost its disk."""
+"""The `holdfast step-down` command, which transfers Raft leadership to another node."""
 
 from __future__ import annotations
 
@@ -16,11 +16,15 @@ from holdfast.cli.output import print_json
 @endpoints_option
 @json_option
 def step_down(endpoints: str, as_json: bool) -> None:
-    """Transfer the leadership to the node with the longest log, for instance before maintenance. Requests are delayed by some
-    milliseconds, and none is refused. A leader that is stopped with SIGTERM does the same by itself.
+    """Transfer leadership to the most up-to-date follower, for example before maintenance.
+
+    Requests are delayed by a few milliseconds, and none is rejected. A leader also does this when it receives SIGTERM.
 
     \b
-    Exit codes: 0 another node leads; 1 it was asked, but no other leader was seen; 69 no node answered, or none knows a leader.
-    """
+    Exit codes:
+      0   another node is the leader
+      1   the transfer was requested, but no new leader appeared
+      69  no node responded, or there is no leader
+    """  # noqa: D301 - click reads the backspace
     payload = asyncio.run(post_or_exit(endpoints, "step-down", None))
     print_json(payload) if as_json else click.echo(f"{payload['leader']} leads now")

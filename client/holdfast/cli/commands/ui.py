@@ -1,4 +1,4 @@
-"""`ui`: opens the console of a node that answers."""
+"""The `holdfast ui` command, which opens the web console in a browser."""
 
 from __future__ import annotations
 
@@ -31,13 +31,16 @@ PROBE_TIMEOUT_SECONDS: Final = 3.0
 @click.option("--print", "only_print", is_flag=True, help="Print the address and open nothing.")
 @endpoints_option
 def ui(key: str | None, only_print: bool, endpoints: str) -> None:
-    """Open the web page of a node, at KEY if one is given, and print its address.
+    """Print the URL of the web console and open it in a browser, at KEY if given.
 
-    A node that knows a leader is preferred. On a machine without a screen, nothing is opened.
+    A node that knows a leader is preferred. No browser is started on a machine without a display.
 
     \b
-    Exit codes: 0 the address was printed; 1 the console is turned off; 69 no node answered.
-    """
+    Exit codes:
+      0   the URL was printed
+      1   the console is disabled
+      69  no node responded
+    """  # noqa: D301 - click reads the backspace
     addresses = parse_node_urls(endpoints)
     found, errors = run_async(_probe_consoles(addresses))
     if not found:
@@ -54,7 +57,10 @@ def ui(key: str | None, only_print: bool, endpoints: str) -> None:
 
 
 async def _probe_consoles(addresses: tuple[str, ...]) -> tuple[list[tuple[str, int]], list[str]]:
-    """Each node that answers, and the status of its console; first those that know a leader. And why the others did not."""
+    """Request the web console from every node.
+
+    Returns the (URL, HTTP status) of each responding node, ready nodes first, and the error messages of the rest.
+    """
     import aiohttp
 
     timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT_SECONDS)
@@ -76,5 +82,8 @@ async def _probe_console(http: aiohttp.ClientSession, address: str) -> tuple[boo
 
 
 def has_display(platform: str, environ: Mapping[str, str]) -> bool:
-    """Without one, Python would start a browser for terminals, which cannot show the page."""
+    """Return whether a graphical display is available.
+
+    Without one, Python would start a text browser, which cannot render the console.
+    """
     return platform == "darwin" or any(map(environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))

@@ -1,4 +1,4 @@
-"""`watch`: prints events as they happen, one line each."""
+"""The `holdfast watch` command, which prints lock events as they happen."""
 
 from __future__ import annotations
 
@@ -34,13 +34,17 @@ if TYPE_CHECKING:
 @endpoints_option
 @json_option
 def watch(prefix: str, after: int | None, restart: bool, endpoints: str, as_json: bool) -> None:
-    """Follow what happens to the keys that begin with PREFIX (all of them without it), without gaps, through any node that answers.
+    """Stream the events of all keys that start with PREFIX (default: all keys).
 
-    Without --after: from now on. --json: one object a line; its `revision` is what --after takes.
+    The stream starts now unless --after is given, and fails over between nodes without gaps. --json prints one object
+    per line; pass its `revision` to --after to resume.
 
     \b
-    Exit codes: 1 events that were not seen were dropped (without --restart); 69 no node answered; 130 ended by Ctrl-C.
-    """
+    Exit codes:
+      1    events were dropped before they were printed (without --restart)
+      69   no node responded
+      130  interrupted by Ctrl-C
+    """  # noqa: D301 - click reads the backspace
     run_async(_watch_until_pipe_closes(endpoints, prefix, after, restart, as_json))
 
 
@@ -53,8 +57,10 @@ async def _watch_until_pipe_closes(
 
 @contextlib.contextmanager
 def _cancel_on_closed_pipe() -> Iterator[None]:
-    """`holdfast watch | head -n 1` ends with `head`. Without this it would end with the next event, which may never come. Raises
-    BrokenPipeError, as writing does."""
+    """Interrupt the block with BrokenPipeError as soon as the reader of standard output exits.
+
+    Otherwise `holdfast watch` piped into `head` would run until the next event, which may never come.
+    """
     pipe = _stdout_pipe_descriptor()
     task = asyncio.current_task()
     if pipe is None or task is None:
@@ -82,7 +88,7 @@ def _cancel_on_closed_pipe() -> Iterator[None]:
 
 
 def _stdout_pipe_descriptor() -> int | None:
-    """The descriptor of standard output, if it is a pipe."""
+    """Return the file descriptor of standard output if it is a pipe, or None."""
     try:
         output = sys.stdout.fileno()
         return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None

@@ -1,4 +1,4 @@
-"""`backup`, `backup verify` and `restore`: the state of a cluster as one file, and a cluster begun from it."""
+"""The `holdfast backup` commands, which create and verify backup files."""
 
 from __future__ import annotations
 
@@ -26,10 +26,13 @@ from holdfast_coordinator.cli.config_loading import handle_server_errors
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
-"""Before the first byte the node takes a snapshot at the lowest priority. That takes seconds, or minutes on a busy machine, and the
-node stops trying after this time."""
+"""Socket read timeout while a backup is downloaded.
+
+The node first takes a low-priority snapshot, which can take minutes on a busy machine, and gives up after the same
+time.
+"""
 FILE_MODE: Final = 0o600
-"""Keys may be personal data, and a session's id is a secret of its creator."""
+"""Owner-only permissions for backup files, which contain secret session IDs and possibly personal data."""
 
 
 @click.group(
@@ -38,13 +41,13 @@ FILE_MODE: Final = 0o600
     short_help="Write the state of a running cluster to a file.",
 )
 def backup() -> None:
-    """Write the state of the running cluster to a file, or check such a file.
+    """Back up a running cluster to a file, or verify a backup.
 
     \b
       holdfast backup FILE           (or: holdfast backup create FILE, for a file named like a command)
       holdfast backup verify FILE
       holdfast restore FILE          begins a cluster from it
-    """
+    """  # noqa: D301 - click reads the backspace
 
 
 @backup.command("create", short_help="Write a backup, and check it.")
@@ -52,14 +55,17 @@ def backup() -> None:
 @endpoints_option
 @json_option
 def create(file: Path, endpoints: str, as_json: bool) -> None:
-    """Write the state of the cluster to FILE, while it serves: the state after one entry of its log, with everything that was
-    acknowledged before. FILE appears only after it has been read back and checked. It holds keys and the ids of sessions, so
-    only you can read it.
+    """Write a consistent backup of the running cluster to FILE.
+
+    The backup includes every change acknowledged before it started. FILE is created only after verification. It
+    contains keys and session IDs, so only its owner can read it.
 
     \b
-    Exit codes: 0 written and checked; 1 it was refused, or what came does not check; 69 no node answered, none knows a leader, or
-                it broke off.
-    """
+    Exit codes:
+      0   the backup was written and verified
+      1   the request was rejected, or verification failed
+      69  no node responded, there is no leader, or the transfer was interrupted
+    """  # noqa: D301 - click reads the backspace
     partial = file.with_name(file.name + ".partial")
     try:
         with open(partial, "wb", opener=_open_owner_only) as out:
@@ -80,11 +86,13 @@ def create(file: Path, endpoints: str, as_json: bool) -> None:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @json_option
 def verify(file: Path, as_json: bool) -> None:
-    """Check every byte of FILE, read the state in it as a node would, and check the invariants of that state.
+    """Verify the checksum of the backup FILE, load its state, and check the state's invariants.
 
     \b
-    Exit codes: 0 it can be restored; 1 it cannot: standard error says why.
-    """
+    Exit codes:
+      0  the backup can be restored
+      1  the backup is unusable (see standard error)
+    """  # noqa: D301 - click reads the backspace
     print_verified(file, _inspect_backup(file), as_json=as_json)
 
 
@@ -97,7 +105,7 @@ def _inspect_backup(file: Path) -> dict[str, Any]:
 
 
 async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
-    """Write the backup of the first node that sends one. If none does, the command ends with the last refusal."""
+    """Write the backup from the first node that sends one to `out`, or exit with the last error."""
     import aiohttp
 
     message, exit_code = "no node of the cluster answered", exit_codes.UNREACHABLE
@@ -129,7 +137,7 @@ def _open_owner_only(name: str, flags: int) -> int:
 
 
 def _sync_directory(directory: Path) -> None:
-    """The name of a file is on disk when its directory is."""
+    """Flush a directory to disk, so that a rename in it is durable."""
     handle = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(handle)

@@ -1,4 +1,4 @@
-"""Which configuration a command reads, and `config`: the commands that write one and check one."""
+"""The `holdfast config` commands, which create and validate cluster.yml."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from holdfast_coordinator.cli.local_nodes import list_local_nodes
 
 @click.group(short_help="Write a configuration, or look at one.")
 def config() -> None:
-    """Write a configuration, or look at one, without starting anything."""
+    """Create or validate a cluster configuration without starting any node."""
 
 
 @config.command("init", short_help="Write a cluster.yml to begin with.")
@@ -35,11 +35,15 @@ def config() -> None:
 )
 @handle_server_errors()
 def init(file: Path) -> None:
-    """Write FILE (cluster.yml): three nodes on this machine, and a comment for each setting. `holdfast up` starts them.
+    """Write a commented configuration for three local nodes to FILE (default: cluster.yml).
+
+    Start the nodes with `holdfast up`.
 
     \b
-    Exit codes: 0 written; 1 the file is there already, or cannot be written.
-    """
+    Exit codes:
+      0  the file was written
+      1  the file already exists or cannot be written
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator.config import default_file
 
     try:
@@ -60,13 +64,15 @@ def init(file: Path) -> None:
 @json_option
 @handle_server_errors()
 def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
-    """Read the configuration as a node would and say what it found. Nothing is started.
+    """Validate a configuration file as a node would at start-up.
 
-    An error names its line and its path in the file. A setting that works, but is probably not meant, is a warning.
+    Errors name the line and the setting. Valid settings that are probably unintended produce warnings.
 
     \b
-    Exit codes: 0 a node would start with it; 2 it would not, or there is no such file.
-    """
+    Exit codes:
+      0  the configuration is valid
+      2  the file is invalid or missing
+    """  # noqa: D301 - click reads the backspace
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
     warnings = [*loaded.warnings, *loaded.check_certificates_here()]

@@ -1,4 +1,4 @@
-"""`journal verify` and `journal dump`: what a node's journal says, read offline. Changes nothing; the node may be running."""
+"""The `holdfast journal` commands, which read a node's Raft log from disk and are safe while the node runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _directory_argument(command: CommandFunction) -> CommandFunction:
 
 @click.group(short_help="Look at a node's journal.")
 def journal() -> None:
-    """Look at the journal in a node's data directory without a node, and without changing it."""
+    """Inspect a node's journal (its Raft log on disk) without modifying it."""
 
 
 @journal.command("verify", short_help="Check a journal as a start would, and say what it holds.")
@@ -31,11 +31,13 @@ def journal() -> None:
 @json_option
 @handle_server_errors()
 def verify(directory: Path, as_json: bool) -> None:
-    """Check every byte of the journal in data directory DIR (such as data/n1), by the same code with which a node starts.
+    """Verify the journal in the data directory DIR (such as data/n1) as a node would at start-up.
 
     \b
-    Exit codes: 0 a node would start on it; 1 it would not: standard error has the file, the offset and what to do.
-    """
+    Exit codes:
+      0  the journal is usable
+      1  a node would not start (standard error gives the file, the offset and the remedy)
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator import journal_tool
 
     with fail_on(journal_tool.CorruptJournalError):
@@ -50,14 +52,16 @@ def verify(directory: Path, as_json: bool) -> None:
 @json_option
 @handle_server_errors()
 def dump(directory: Path, first: int | None, last: int | None, as_json: bool) -> None:
-    """Show the log entries in data directory DIR, oldest first, one a line (and one more for each operation).
+    """Print the Raft log entries in the data directory DIR, oldest first.
 
-    Keys and owners are shown as they are; of a session's id, which is a secret, only the beginning. Entries that a snapshot
-    covers are no longer there. --json: one object a line.
+    Each entry and each of its operations takes one line. Keys and owners are shown in full; session IDs are secret and
+    are truncated. Entries compacted into a snapshot are not shown. --json prints one object per entry.
 
     \b
-    Exit codes: 0 shown; 1 the journal is damaged: standard error says where.
-    """
+    Exit codes:
+      0  the entries were printed
+      1  the journal is corrupt (see standard error)
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator import journal_tool
 
     with fail_on(journal_tool.CorruptJournalError):

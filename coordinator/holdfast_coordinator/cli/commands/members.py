@@ -1,6 +1,6 @@
-"""`members`: shows which nodes belong to the cluster, and adds and removes some while the cluster serves.
+"""The `holdfast members` commands, which list, add and remove nodes of a running cluster.
 
-Rule: nothing is decided here. The leader refuses what is unsafe, and the command prints its reason. Waiting for a vote only reads.
+The leader rejects unsafe changes; these commands only print its reason.
 """
 
 from __future__ import annotations
@@ -48,12 +48,15 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_context
 def members(context: click.Context, endpoints: str, as_json: bool) -> None:
-    """Show the members of the cluster: who votes, who learns, and how many log entries each lacks. `add` and `remove` change
-    them while the cluster serves, one node at a time.
+    """List the cluster's voters and learners, and how many log entries each is behind.
+
+    The subcommands change the membership of a running cluster, one node at a time.
 
     \b
-    Exit codes: 0 shown; 69 no node answered, or none knows a leader.
-    """
+    Exit codes:
+      0   the members were listed
+      69  no node responded, or there is no leader
+    """  # noqa: D301 - click reads the backspace
     if context.invoked_subcommand is not None:
         return
     view = asyncio.run(_fetch_view_or_exit(endpoints))
@@ -89,13 +92,18 @@ def add(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Add NODE to the cluster while it serves. Start NODE first, with an empty data directory and a cluster.yml that names it and
-    the present nodes. It gets everything from the leader, and votes once it has caught up.
+    """Add NODE to the running cluster.
+
+    Start NODE first, with an empty data directory and a cluster.yml that lists it and the current members. It joins as
+    a learner, copies the state from the leader, and becomes a voter once it has caught up.
 
     \b
-    Exit codes: 0 it votes (--wait 0: it belongs, and learns); 1 refused, standard error says why, or it has not caught up in
-                time, and goes on; 2 wrong arguments; 69 no node answered, or none knows a leader.
-    """
+    Exit codes:
+      0   NODE is a voter (with --wait 0, a learner)
+      1   the request was rejected, or NODE is still catching up after --wait
+      2   invalid arguments
+      69  no node responded, or there is no leader
+    """  # noqa: D301 - click reads the backspace
     if raft is None or http is None:
         config = load_config(resolve_config_path(config_path))
         addresses = plan_replacement(config, node, frozenset()).addresses[node]
@@ -120,12 +128,17 @@ def add(
 @endpoints_option
 @json_option
 def remove(node: str, endpoints: str, as_json: bool) -> None:
-    """Remove NODE from the cluster while it serves; stop it afterwards. It is refused if the others could then decide nothing. If
-    NODE leads, another node does first.
+    """Remove NODE from the running cluster.
+
+    Stop NODE afterwards. The request is rejected if the remaining nodes would have no quorum. If NODE is the leader,
+    leadership is transferred first.
 
     \b
-    Exit codes: 0 it does not belong any more; 1 refused, standard error says why; 69 no node answered, or none knows a leader.
-    """
+    Exit codes:
+      0   NODE was removed
+      1   the request was rejected (see standard error)
+      69  no node responded, or there is no leader
+    """  # noqa: D301 - click reads the backspace
     payload = asyncio.run(post_or_exit(endpoints, "members/remove", {"node": node}))
     print_json(payload) if as_json else click.echo(
         f"{node} does not belong to the cluster any more"
@@ -156,15 +169,17 @@ def apply(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Add the nodes that the file names and the cluster does not have, one after the other, while it serves. Start them with empty
-    data directories, before or after this. If nothing is left to do, nothing is done, so it can be run again, and by scripts.
+    """Add every node in the configuration file that is not yet a cluster member, one at a time.
 
-    Without --endpoints the nodes of the file are asked.
+    Start the new nodes with empty data directories, before or after running this command. The command is idempotent.
+    Without --endpoints, it contacts the nodes listed in the file.
 
     \b
-    Exit codes: 0 all nodes of the file vote; 1 it did not come to that, standard error says why: run it again to continue;
-                2 wrong arguments, or a wrong file.
-    """
+    Exit codes:
+      0  every node in the file is a voter
+      1  the change is incomplete (see standard error, and run the command again to resume)
+      2  invalid arguments or configuration
+    """  # noqa: D301 - click reads the backspace
     config = load_config(resolve_config_path(config_path))
     wanted = addresses_by_node(config)
     if context.get_parameter_source("endpoints") is ParameterSource.DEFAULT:

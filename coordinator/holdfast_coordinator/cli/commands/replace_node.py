@@ -1,4 +1,4 @@
-"""`step-down` and `replace-node`: transfer the leadership, and admit a node that has lost its disk."""
+"""The `holdfast replace-node` command, which readmits a node that lost its disk or machine."""
 
 from __future__ import annotations
 
@@ -53,21 +53,24 @@ def replace_node(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Admit NODE with the data directory that it has now, because the one it had is lost.
+    """Readmit NODE to the cluster after it lost its data directory.
 
-    A node that comes back with an empty directory has forgotten what it acknowledged, and is refused by the others. Start it,
-    then run this, while the other nodes run. It gets everything from the leader, and counts as a voter once it has caught up.
-    The old directory must not be used again: it is refused from now on.
+    A node that restarts with an empty directory has lost the writes it acknowledged, so its peers reject it. Start
+    NODE, then run this command while the other nodes are up. NODE copies the state from the leader and becomes a voter
+    once it has caught up. Its old directory is rejected from then on.
 
-    With --config NODE may come back on another machine, at another address. Give every machine the cluster.yml with the new address
-    and the next `epoch`, then run this: it looks whether every step is safe, has the other nodes read the new address one after
-    another, waits for NODE and admits it. It stops with a sentence if a condition is not met (another node is down, there is no
-    majority, the old machine still answers, the nodes have different files), and continues from there when you run it again.
+    With --config, NODE can move to a new address. First give every machine a cluster.yml with the new address and the
+    next `epoch`. The command makes the other nodes reload it one at a time, waits for NODE and admits it. It stops if a
+    step is unsafe (another node is down, there is no quorum, the old machine still responds, or the files differ), and
+    resumes when you run it again.
 
     \b
-    Exit codes: 0 it is admitted (--config: and has caught up); 1 there is nothing to admit, no majority to admit it, or the next
-                step is not safe; 2 there is no such node; 69 no node answered, or none knows a leader.
-    """
+    Exit codes:
+      0   NODE is admitted (with --config, it has also caught up)
+      1   nothing to admit, no quorum, or the next step is unsafe
+      2   no such node
+      69  no node responded, or there is no leader
+    """  # noqa: D301 - click reads the backspace
     if config_path is not None:
         _replace_machine(node, config_path, frozenset(without), wait_seconds, as_json)
         return

@@ -1,4 +1,4 @@
-"""`backup`, `backup verify` and `restore`: the state of a cluster as one file, and a cluster begun from it."""
+"""The `holdfast restore` command, which initializes a stopped cluster from a backup."""
 
 from __future__ import annotations
 
@@ -59,17 +59,21 @@ def restore(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Write empty data directories so that a cluster begins with the state in FILE, as the next incarnation: its tokens are above
-    all that can have been granted since the backup, and no node of the old cluster can join it.
+    """Initialize empty data directories from the backup FILE.
 
-    Stop every node first. Run it on every machine, with the same FILE, cluster.yml and --holds, then start all nodes as always
-    (without --bootstrap). They begin to serve when all of them are connected; nodes with different files refuse each other.
-    The number of nodes may be another one than before. docs/operations/backup-and-restore.md says what --holds means for running clients.
+    The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
+    nodes of the old cluster cannot join it. It may have a different number of nodes.
+
+    Stop every node first. Run this command on every machine with the same FILE, cluster.yml and --holds, then start all
+    nodes without --bootstrap. They serve once all are connected; nodes restored from different files reject each other.
+    See docs/operations/backup-and-restore.md for how --holds affects running clients.
 
     \b
-    Exit codes: 0 written; 1 refused, and nothing starts on what is there: a directory is not empty or in use, a node still
-                answers, FILE is damaged, the incarnation is too low; 2 the configuration is wrong.
-    """
+    Exit codes:
+      0  the directories were written
+      1  not restored: a directory is not empty or in use, a node is running, FILE is corrupt, or the incarnation is too low
+      2  invalid configuration
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator import backups
 
     if (file is None) != without_backup:

@@ -1,4 +1,4 @@
-"""`serve` and `demo`: the commands that run coordinator nodes in this process, or for a while. They need the `server` extra."""
+"""The `holdfast serve` command, which runs one node in the foreground."""
 
 from __future__ import annotations
 
@@ -44,12 +44,14 @@ def serve(
     log_format: str | None,
     supervised_by: int | None,
 ) -> None:
-    """Run one node of the cluster in the foreground, until SIGTERM or SIGINT.
+    """Run one node of the cluster in the foreground until SIGTERM or SIGINT.
 
     \b
-    Exit codes: 0 stopped as asked; 1 it had to stop by itself (a failing disk);
-                2 it could not start: the configuration, its address, its data directory; the reason is printed.
-    """
+    Exit codes:
+      0  stopped by a signal
+      1  stopped by a fatal error, such as a failing disk
+      2  could not start because of its configuration, address or data directory
+    """  # noqa: D301 - click reads the backspace
     if supervised_by is not None:
         exit_with_parent(supervised_by)
     path = resolve_config_path(config_path)

@@ -1,4 +1,4 @@
-"""`snapshot inspect`: what a node's files say, read offline. Changes nothing; the node may be running."""
+"""The `holdfast snapshot` commands, which read snapshot files and are safe while the node runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from holdfast_coordinator.cli.config_loading import handle_server_errors
 
 @click.group(short_help="Look at a node's snapshot files.")
 def snapshot() -> None:
-    """Look at a node's snapshot files without a node."""
+    """Inspect a node's snapshot files offline."""
 
 
 @snapshot.command("inspect", short_help="Check a snapshot file and say what it holds.")
@@ -22,11 +22,13 @@ def snapshot() -> None:
 @json_option
 @handle_server_errors()
 def inspect(file: Path, as_json: bool) -> None:
-    """Check every byte of FILE and say what it holds. Keys and owners are not shown.
+    """Verify the snapshot FILE and summarize its contents, without keys or owners.
 
     \b
-    Exit codes: 0 it is whole; 1 it is damaged, or not a snapshot of this version: standard error says where.
-    """
+    Exit codes:
+      0  the snapshot is intact
+      1  the file is corrupt or has an unsupported format (see standard error)
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator.node import compaction
 
     try:

@@ -1,4 +1,4 @@
-"""`up`: runs every node of a configuration on this machine, and prints a line for each event."""
+"""The `holdfast up` command, which runs and supervises a whole cluster on this machine."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DATA_FOLDER: Final = Path("data")
-"""Of a cluster without a cluster.yml: what `data_dir` is in the one that `config init` writes."""
+"""The data directory used without a cluster.yml; the same as `holdfast config init` configures."""
 
 
 @click.command(short_help="Start a cluster on this machine.")
@@ -56,19 +56,21 @@ DATA_FOLDER: Final = Path("data")
 @json_option
 @handle_server_errors()
 def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: bool) -> None:
-    """Start every node of cluster.yml on this machine, each as a process, and keep them running. Where there is no cluster.yml,
-    three nodes with defaults (`holdfast config init` writes them down).
+    """Start every node in cluster.yml as a local process and keep it running.
 
-    The last line of the start has the addresses. A node that dies is reported with its process id and how it ended, and is
-    started again after a second (longer if it keeps dying). What a node logs is in a file beside its data directory. Ctrl-C or
-    SIGTERM stops them all; a second one does not wait for them. With --json every event is one line of JSON, and the logs are on
-    standard error.
+    Without a cluster.yml, three nodes start with the defaults that `holdfast config init` writes. Their addresses are
+    printed once they are ready.
+
+    A node that dies is reported and restarted after a second, or longer if it keeps dying. Each node logs to a file
+    beside its data directory. Ctrl-C or SIGTERM stops all nodes; a second signal kills them. With --json, each event is
+    one line of JSON and the logs go to standard error.
 
     \b
-    Exit codes: 0 stopped as asked
-                1 a port is in use, or (--no-restart) all nodes have died
-                2 the configuration is wrong, or a node refused to start
-    """
+    Exit codes:
+      0  stopped by a signal
+      1  a port is in use, or all nodes died (with --no-restart)
+      2  invalid configuration, or a node failed to start
+    """  # noqa: D301 - click reads the backspace
     from holdfast_coordinator import bootstrap_check
 
     path = _find_or_create_config(config_path)
@@ -111,7 +113,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
 
 
 def _find_or_create_config(explicit_path: Path | None) -> Path:
-    """The file that was named, else the one in this folder, else that of the data in this folder."""
+    """Return the given configuration path, else ./cluster.yml, else a default file kept in ./data."""
     from holdfast_coordinator.config import default_file
 
     if explicit_path is not None:
@@ -148,7 +150,7 @@ async def _supervise(
 def _ignore_closed_stdout(
     report: Callable[[SupervisorEvent], None],
 ) -> Callable[[SupervisorEvent], None]:
-    """The terminal may be closed, and `holdfast up | head` stops reading. That ends no node, and keeps none from being stopped."""
+    """Wrap an event callback so that a closed terminal or pipe does not disturb node supervision."""
 
     def report_safely(event: SupervisorEvent) -> None:
         try:
@@ -164,7 +166,10 @@ def _report_json(event: SupervisorEvent) -> None:
 
 
 class EventPrinter:
-    """Tells events to a person on standard output."""
+    """A callback that prints supervisor events as text on standard output.
+
+    `is_unadmitted` returns whether a node is still waiting to be admitted to the cluster.
+    """
 
     def __init__(
         self,
@@ -172,7 +177,6 @@ class EventPrinter:
         logs: NodeLogs,
         is_unadmitted: Callable[[str], bool] = lambda name: False,
     ) -> None:
-        """`is_unadmitted`: whether the cluster has not admitted this node."""
         self._is_unadmitted = is_unadmitted
         self._nodes = {node.name: node for node in nodes}
         self._logs = logs
@@ -184,7 +188,7 @@ class EventPrinter:
             click.echo(line)
 
     def format_event(self, event: SupervisorEvent) -> str:
-        """Empty: there is nothing in it that a person has to know."""
+        """Return the text for a supervisor event, or an empty string if it needs no output."""
         node = event.node or ""
         match event.event:
             case "started":
@@ -238,7 +242,7 @@ class EventPrinter:
 
 
 def find_program_name() -> str:
-    """How the command that runs now can be typed again: by its name, or by its path where the name is not enough."""
+    """Return how to invoke this program from a shell: `holdfast` if it is on PATH, else its path."""
     typed = sys.argv[0]
     if Path(typed).name != "holdfast":
         return "holdfast"
