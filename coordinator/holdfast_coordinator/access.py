@@ -112,8 +112,8 @@ class Access:
     def of_bearer(self, token: bytes) -> Identity | None:
         """Return the identity that owns a bearer token, or None."""
         digest = hashlib.sha256(token).digest()
-        # How long this takes may tell the first bytes of a digest that is here. They are no help: a credential with a digest
-        # that begins like that is as hard to guess as it was, and the digest is compared as a whole in constant time.
+        # The lookup's timing may leak the first bytes of a stored digest. That makes no token easier to guess,
+        # and the full digest is compared in constant time.
         found = None
         for known, identity in self.by_digest.get(digest[:_DIGEST_PREFIX_BYTES], ()):
             if hmac.compare_digest(known, digest):
@@ -122,24 +122,22 @@ class Access:
 
     def of_certificate(self, names: Iterable[str]) -> Identity | None:
         """Return the identity that matches a certificate's names, or None if none or several match."""
-        found = {identity.name: identity for name in names if (identity := self._named(name))}
+        found = {
+            identity.name: identity for name in names if (identity := self.by_certificate.get(name))
+        }
         return next(iter(found.values())) if len(found) == 1 else None
-
-    def _named(self, name: str) -> Identity | None:
-        return self.by_certificate.get(name)
-
-
-# -- as written ------------------------------------------------------------------------------------------------------------
 
 
 class GrantFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One `may` entry in cluster.yml: permissions and the key prefixes that they apply to."""
+
     rights: list[str]
     prefixes: list[str] | None = None
 
 
 class IdentityFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One client identity as written in cluster.yml, before validation."""
+
     name: str
     bearer_sha256: list[str] = []
     certificate_names: list[str] = []
@@ -149,6 +147,7 @@ class IdentityFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class AccessFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The `access` section as written in cluster.yml, before validation."""
+
     identities: list[IdentityFile]
     metrics_open: bool = False
 
@@ -160,10 +159,11 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
     """
     if not configured.identities:
         raise AccessError(
-            ".identities", "is empty: nobody could call; leave access out, or add an identity"
+            ".identities",
+            "is empty, so every client would be rejected; add an identity or remove the access section",
         )
     if len(configured.identities) > IDENTITIES_MAX:
-        raise AccessError(".identities", f"has more than {IDENTITIES_MAX}")
+        raise AccessError(".identities", f"has more than {IDENTITIES_MAX} entries; remove some")
     identities: list[Identity] = []
     names: set[str] = set()
     digests: dict[bytes, Identity] = {}
@@ -172,7 +172,9 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
         where = f".identities[{number}]"
         identity = _parse_identity(where, each)
         if each.name in names:
-            raise AccessError(f"{where}.name", f"{each.name!r} is there already")
+            raise AccessError(
+                f"{where}.name", f"{each.name!r} is already the name of another identity"
+            )
         names.add(each.name)
         identities.append(identity)
         _add_digests(f"{where}.bearer_sha256", each.bearer_sha256, identity, digests)
@@ -181,11 +183,11 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
         )
         if each.certificate_names and not by_certificate:
             detail = (
-                "are of no use without http_tls and its ca: no caller is asked for a certificate"
+                "require http_tls with a ca; without it, client certificates are never requested"
             )
             raise AccessError(f"{where}.certificate_names", detail)
         if not each.bearer_sha256 and not each.certificate_names:
-            detail = "can prove itself in no way; give it bearer_sha256 (holdfast credential new), or certificate_names"
+            detail = "has no credentials; set bearer_sha256 (holdfast credential new) or certificate_names"
             raise AccessError(where, f"{each.name!r} {detail}")
     index: dict[bytes, tuple[tuple[bytes, Identity], ...]] = {}
     for digest, identity in digests.items():
@@ -198,19 +200,24 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
 
 def _parse_identity(where: str, configured: IdentityFile) -> Identity:
     if not _NAME_PATTERN.fullmatch(configured.name):
-        raise AccessError(f"{where}.name", f"{configured.name!r} is not a name: {_NAME_RULE}")
+        raise AccessError(
+            f"{where}.name", f"{configured.name!r} is not a valid identity name: use {_NAME_RULE}"
+        )
     granted: dict[Right, set[str]] = {}
     for number, grant in enumerate(configured.may):
         here = f"{where}.may[{number}]"
         if not grant.rights:
-            raise AccessError(f"{here}.rights", f"is empty; it may hold {', '.join(Right)}")
+            raise AccessError(f"{here}.rights", f"is empty; list one or more of {', '.join(Right)}")
         prefixes = _parse_prefixes(here, grant)
         for name in grant.rights:
             if name not in list(Right):
-                raise AccessError(f"{here}.rights", f"{name!r} is none of {', '.join(Right)}")
+                raise AccessError(
+                    f"{here}.rights",
+                    f"{name!r} is not a known right; use one of {', '.join(Right)}",
+                )
             right = Right(name)
             if right is Right.ADMIN and grant.prefixes is not None:
-                detail = "admin is about the cluster, not about keys: grant it in an entry of its own, without prefixes"
+                detail = "admin cannot be limited to key prefixes; grant it in a separate entry without prefixes"
                 raise AccessError(f"{here}.prefixes", detail)
             granted.setdefault(right, set()).update(prefixes)
     rights = {right: _drop_covered_prefixes(prefixes) for right, prefixes in granted.items()}
@@ -228,7 +235,7 @@ def _parse_prefixes(where: str, grant: GrantFile) -> list[str]:
         raise AccessError(f"{where}.prefixes", "is empty; leave it out to grant every key")
     for prefix in grant.prefixes:
         if not 1 <= len(prefix.encode()) <= wire.KEY_BYTES_MAX:
-            detail = f"has one that is not of 1 to {wire.KEY_BYTES_MAX} bytes; leave prefixes out to grant every key"
+            detail = f"must each be 1 to {wire.KEY_BYTES_MAX} bytes long; omit prefixes to grant every key"
             raise AccessError(f"{where}.prefixes", detail)
     return grant.prefixes
 
@@ -246,26 +253,29 @@ def _add_digests(
     where: str, configured: list[str], identity: Identity, digests: dict[bytes, Identity]
 ) -> None:
     if len(configured) > DIGESTS_MAX:
-        raise AccessError(where, f"has more than {DIGESTS_MAX}")
+        raise AccessError(where, f"has more than {DIGESTS_MAX} entries; remove some")
     for text in map(str.strip, configured):
         if not _DIGEST_PATTERN.fullmatch(text):
-            # What stands there may be the credential itself, by mistake: it is not shown.
-            detail = "has something that is not a SHA-256 digest of 64 hexadecimal digits (holdfast credential new prints one)"
+            # The value is not echoed, because it may be the token itself.
+            detail = "has an entry that is not a SHA-256 digest of 64 hexadecimal digits (holdfast credential new prints one)"
             raise AccessError(where, detail)
         if digests.setdefault(bytes.fromhex(text), identity) is not identity:
-            raise AccessError(where, "has the credential of another identity")
+            raise AccessError(
+                where, "has the credential of another identity; give each identity its own token"
+            )
 
 
 def _add_certificate_names(
     where: str, configured: list[str], identity: Identity, certificates: dict[str, Identity]
 ) -> None:
     if len(configured) > CERTIFICATE_NAMES_MAX:
-        raise AccessError(where, f"has more than {CERTIFICATE_NAMES_MAX}")
+        raise AccessError(where, f"has more than {CERTIFICATE_NAMES_MAX} entries; remove some")
     for text in configured:
         name = text if "://" in text else text.lower()
         if not name or "*" in name:
             raise AccessError(
-                where, f"{text!r} is not a name; it is compared exactly, without wildcards"
+                where,
+                f"{text!r} is not a valid certificate name; names are compared exactly, without wildcards",
             )
         if certificates.setdefault(name, identity) is not identity:
-            raise AccessError(where, f"{text!r} is a name of another identity")
+            raise AccessError(where, f"{text!r} is already a certificate name of another identity")

@@ -46,7 +46,7 @@ class AddressFile:
         except ConfigError as error:
             raise AdminRefused("conflict", str(error)) from error
         moved = find_address_changes(self._config, new, self._name, connected)
-        # The rest of the file is for the next start: a running node does not change it.
+        # All other settings take effect only at the next start.
         self._config = dataclasses.replace(self._config, nodes=new.nodes, epoch=new.epoch)
         return moved
 
@@ -69,8 +69,8 @@ def find_address_changes(
         return ()
     if new.epoch != old.epoch + 1:
         detail = (
-            f"epoch is {new.epoch} there, and {old.epoch} here; a change of addresses raises it by one, "
-            "and a node that has missed one is restarted"
+            f"epoch is {new.epoch} in the file and {old.epoch} on this node; each address change must increase it by one. "
+            "Restart the node if it missed a change"
         )
         raise _conflict_error(new, detail)
     if len(moved) > 1:
@@ -79,7 +79,7 @@ def find_address_changes(
         )
     if me in moved:
         raise _conflict_error(
-            new, "this node's own addresses have changed, which needs a restart of it"
+            new, "this node's own addresses have changed; restart the node to apply them"
         )
     for name in moved:
         if name in connected:

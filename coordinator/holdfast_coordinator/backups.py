@@ -106,8 +106,8 @@ def restore_without_backup(
     """Write data directories with no locks and with fencing tokens above all that were granted before."""
     if config.incarnation == 0:
         raise BackupError(
-            f"{config.file}: $.incarnation is 0: write one more than ever before, on every machine. (A cluster that never ran "
-            "needs no restore: holdfast serve --bootstrap)"
+            f"{config.file}: $.incarnation is 0; set it above every value used before, on every machine. (A cluster that "
+            "never ran needs no restore: holdfast serve --bootstrap)"
         )
     machine = Machine(config.machine_limits)
     begin_incarnation(machine, config.incarnation, keep_holds=False)
@@ -194,7 +194,7 @@ def _check_state(path: Path, machine: Machine) -> None:
         check_invariants(machine)
     except InvariantViolation as violation:
         raise BackupError(
-            f"{path}: the state in it is not as it must be, or does not fit the limits of cluster.yml: {violation}"
+            f"{path}: the backup's state is inconsistent, or does not fit the limits of cluster.yml: {violation}"
         ) from violation
 
 
@@ -203,7 +203,7 @@ def _check_incarnation(path: Path, config: ClusterConfig, machine: Machine) -> N
     if config.incarnation > before:
         return
     raise BackupError(
-        f"{config.file}: $.incarnation is {config.incarnation}, and {path} is of incarnation {before}; write "
-        f"`incarnation: {before + 1}`, on every machine (and one more than ever before, if this cluster was restored already "
-        "since that backup): by it tokens go past all that were granted, and nodes of the old cluster are kept out"
+        f"{config.file}: $.incarnation is {config.incarnation}, but {path} is from incarnation {before}; write "
+        f"`incarnation: {before + 1}` on every machine (or a higher, unused value if the cluster was restored since "
+        "that backup). This keeps new tokens above all earlier ones and locks out the old cluster's nodes"
     )

@@ -34,15 +34,15 @@ def is_awaiting_admission(directory: Path) -> bool:
         found = json.loads(line)
         return not found["founding"] and not found["known"]
     except (KeyError, ValueError, OSError):
-        return False  # it is not there, or the node itself says what is wrong with it
+        return False  # the file is missing, or the node will report the problem itself
 
 
 def format_bootstrap_advice(*directories: Path) -> str:
     """Return recovery instructions for data directories mistakenly created without `--bootstrap`."""
     names = ", ".join(map(str, directories))
     return (
-        f"Begun without --bootstrap, and waiting to be admitted: {names}. If this cluster never ran, stop all its nodes, remove "
-        "these directories, and start again"
+        f"These data directories were created without --bootstrap and are waiting to be admitted: {names}. If this "
+        "cluster never ran, stop all its nodes, remove these directories, and start again"
     )
 
 
@@ -54,6 +54,6 @@ def find_bootstrap_error(config: ClusterConfig, node: str) -> str | None:
     if config.incarnation == 0 or (config.node(node).data_dir / PEERS_NAME).exists():
         return None
     return (
-        f"{config.file} says incarnation {config.incarnation}, which begins with a restore: holdfast restore FILE, or, if there is "
-        "no backup, holdfast restore --without-backup"
+        f"{config.file} sets incarnation {config.incarnation}, which requires a restore instead of --bootstrap: run "
+        "holdfast restore FILE or, if there is no backup, holdfast restore --without-backup"
     )

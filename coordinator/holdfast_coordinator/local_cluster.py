@@ -68,7 +68,7 @@ class LocalCluster:
         self._http = {name: f"127.0.0.1:{ports.pop()}" for name in self.names}
         self._raft = {name: f"127.0.0.1:{ports.pop()}" for name in self.names}
         self.redis = {name: f"127.0.0.1:{ports.pop()}" for name in self.names if redis}
-        """Where each node serves clients of Redis."""
+        """Each node's address for Redis clients."""
         self._processes: dict[str, asyncio.subprocess.Process] = {}
 
     async def __aenter__(self) -> Self:
@@ -191,7 +191,9 @@ class LocalCluster:
         async with aiohttp.ClientSession(timeout=timeout, connector=connector) as http:
             for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
                 if process.returncode is not None:
-                    raise LocalClusterError(f"node {name} ended: {self._read_log_tail(name)}")
+                    raise LocalClusterError(
+                        f"node {name} exited before it was ready: {self._read_log_tail(name)}"
+                    )
                 try:
                     async with http.get(f"{self.url(name)}/readyz") as response:
                         if response.status == 200:
@@ -213,7 +215,7 @@ class LocalCluster:
         return f", redis: '{self.redis[name]}'" if name in self.redis else ""
 
     async def _spawn(self, name: str, *options: str) -> None:
-        # Supervised, because this process could not end them if it were killed itself.
+        # The nodes must exit even if this process is killed.
         supervised = ("--supervised-by", str(os.getpid()))
         command = (
             *("serve", "--node", name, "--config", str(self.config_path)),
@@ -232,8 +234,8 @@ class LocalCluster:
             )
 
     def _read_log_tail(self, name: str) -> str:
-        text = (self.directory / f"{name}.log").read_text(errors="replace").strip()
-        return text[-500:] or "(it wrote nothing)"
+        text = self.log(name).strip()
+        return text[-500:] or "(the log is empty)"
 
 
 def free_ports(count: int) -> list[int]:

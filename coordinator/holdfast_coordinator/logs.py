@@ -88,7 +88,7 @@ def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> Non
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(max(level, logging.WARNING))
-    # Others' libraries say at `info` what nobody asked for.
+    # Third-party libraries are too noisy below `warning`.
     for ours in ("holdfast", "holdfast_coordinator"):
         logging.getLogger(ours).setLevel(level)
 

@@ -120,7 +120,7 @@ async def _serve(
         await node.stop()
         return EXIT_CONFIGURATION
     for hidden in await only_here(config.node(name)):
-        why = f"{hidden.host} is a loopback address on this machine, as a rule by its /etc/hosts"
+        why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
     log.info("serving", node=name, http=str(address), data_dir=str(config.node(name).data_dir))
     manager.ready(lambda: is_alive(node, engine), lambda: sentence(node))
@@ -130,7 +130,7 @@ async def _serve(
     readiness.stop()
     manager.stopping()
     if not engine.failed.done():
-        # As long as it listens, this node still answers callers, from the log of the new leader.
+        # This node keeps serving clients as a follower until its listeners close.
         handed_over = await engine.leave_leadership(LEADERSHIP_TRANSFER_SECONDS)
         log.info("stopping", node=name, reason=stop.result(), leads_no_more=handed_over)
     reason = engine.failed.exception() if engine.failed.done() else None

@@ -67,7 +67,8 @@ def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) ->
     if host not in names and wildcard not in names:
         held = ", ".join(sorted(names)) or "none"
         found.append(
-            f"{files.certificate}: does not name {host} (it holds {held}): callers who use this address refuse it"
+            f"{files.certificate}: does not name {host} (certificate names: {held}), so clients that use this address "
+            "will reject it"
         )
     return found
 
@@ -95,8 +96,8 @@ def _test_handshake(files: ServerFiles, text: str) -> frozenset[str]:
         dialer, _ = shake_hands(dialer_context, acceptor_context)
     except ssl.SSLCertVerificationError as error:
         detail = (
-            f"would be refused by every caller: {error.verify_message}. It must be valid now by the clock of this "
-            "machine, and allow serverAuth"
+            f"would be rejected by every client: {error.verify_message}. The certificate must be currently valid by this "
+            "machine's clock and allow serverAuth"
         )
         raise CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:

@@ -85,7 +85,7 @@ class ServiceManager:
             return
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
-            # If the manager does not listen, the message is lost. Without those for the watchdog it restarts the node.
+            # An undeliverable message is dropped; missed watchdog pings make the manager restart the node.
             with contextlib.suppress(OSError):
                 sender.connect(
                     "\0" + self._address[1:] if self._address[0] == "@" else self._address

@@ -26,7 +26,7 @@ DEMO_WORKERS_MAX: Final = 64
     type=click.IntRange(2, DEMO_WORKERS_MAX),
     default=8,
     show_default=True,
-    help="How many worker processes (one of them will be frozen).",
+    help="Number of worker processes (one of them will be frozen).",
 )
 @click.option(
     "--without-once",
@@ -36,11 +36,9 @@ DEMO_WORKERS_MAX: Final = 64
 @click.option(
     "--without-fence",
     is_flag=True,
-    help="Take the fence and the unique payment key out, and see a payment booked twice.",
+    help="Disable fencing tokens and the unique payment key, to see a payment booked twice.",
 )
-@click.option(
-    "--seed", type=int, help="Choose the moments of the faults; the same seed, the same choices."
-)
+@click.option("--seed", type=int, help="Random seed for the fault schedule.")
 @click.option(
     "--ui",
     is_flag=True,
@@ -68,7 +66,7 @@ def demo(
       0  the records agree, and each order happened once, was declined, or is listed as in doubt
       1  a check failed (expected with --without-once and --without-fence)
       2  invalid arguments
-    """  # noqa: D301 - click reads the backspace
+    """
     import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
     from holdfast_demo import run_demo
 

@@ -66,8 +66,8 @@ def describe_request_error(url: str, error: Exception) -> str:
     if isinstance(error, UNREACHED):
         return str(unreachable(not_sent(url, error)))
     if isinstance(error, ValueError):
-        return f"{url} does not answer as a node does"
-    return f"{url} broke off: {str(error) or 'it was silent for too long'}"
+        return f"{url} returned an invalid response; check that it is a Holdfast node"
+    return f"request to {url} was interrupted: {str(error) or 'timed out'}"
 
 
 def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
@@ -79,7 +79,7 @@ def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
 
     credentials = load_credentials()
     headers = {} if credentials.token is None else {"Authorization": f"Bearer {credentials.token}"}
-    # One address may stand for all nodes: a new connection reaches another one.
+    # The address may be a load balancer, where a new connection can reach another node.
     connector = aiohttp.TCPConnector(
         ssl=True if credentials.tls is None else credentials.tls, force_close=True
     )
@@ -108,7 +108,7 @@ async def _post_with_failover(
 ) -> dict[str, Any]:
     import aiohttp
 
-    message, exit_code = "no node of the cluster answered", exit_codes.UNREACHABLE
+    message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
     code = None
     for url in urls:
         try:
@@ -116,12 +116,12 @@ async def _post_with_failover(
                 payload: dict[str, Any] = await response.json(content_type=None)
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
             if code is None:
-                message = f"no node of the cluster answered: {describe_request_error(url, error)}"
+                message = f"no node of the cluster responded: {describe_request_error(url, error)}"
             continue
         if response.status == 200:
             return payload
         code = payload.get("code")
-        message = str(payload.get("detail", f"{url} answered {response.status}"))
+        message = str(payload.get("detail", f"{url} returned HTTP {response.status}"))
         exit_code = exit_code_for_error(code)
         if code not in FAILOVER_CODES:
             break

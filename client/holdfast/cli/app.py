@@ -27,34 +27,34 @@ if TYPE_CHECKING:
 ENTRY_POINT_GROUP: Final = "holdfast.commands"
 """The entry point group in which the server and the demo register their commands."""
 
-_HELP = """Distributed locks you can trust: hold one around a command, look at them, run the cluster.
+_HELP = """Distributed locks you can trust: run commands under a lock, inspect locks, and operate the cluster.
 
 \b
   holdfast up                       start a cluster on this machine
-  holdfast lock -n KEY -- COMMAND   run it unless KEY is held
-  holdfast ls payments/             who holds what
-  holdfast explain payments/1234    what each waiter waits for
-  holdfast ui                       the same and more in a browser
-  holdfast history payments/1234    who held it, and how that ended
-  holdfast capabilities URL         what a store can promise
-  holdfast demo                     see a stale writer refused
+  holdfast lock -n KEY -- COMMAND   run COMMAND unless KEY is held
+  holdfast ls payments/             list locks and their holders
+  holdfast explain payments/1234    show what blocks each waiter
+  holdfast ui                       open the web console
+  holdfast history payments/1234    show a lock's past holders
+  holdfast capabilities URL         show a store's guarantees
+  holdfast demo                     run payments under injected faults
 
 \b
 Exit codes:
-  0      it worked (lock: and so did the command)
-  1      it did not; standard error says why. lock: the key is held (-E chooses another code)
-  2      wrong arguments or configuration; nothing was started
-  69     no node of the cluster answered, or none could
-  75     lock: the lock was lost and the command was stopped; trying again is right
+  0      success (lock: COMMAND succeeded too)
+  1      failure; see standard error. lock: the key is held (-E chooses another code)
+  2      invalid arguments or configuration; nothing was started
+  69     no node responded or could serve the request
+  75     lock: the lock was lost and the command was stopped; retry
   126    lock: the command cannot be executed
   127    lock: there is no such command
-  128+n  signal n ended it (130: Ctrl-C); lock: or the command, or the waiting for the lock
+  128+n  terminated by signal n (130: Ctrl-C); lock: also if it ended COMMAND or the wait
 
-HOLDFAST_ENDPOINTS names the cluster or another store (--endpoints wins); HOLDFAST_CONFIG the file for up, serve and config check.
-For https:// and identities: --ca, --cert, --key, --bearer-file, or the variables that their help names.
+HOLDFAST_ENDPOINTS sets the default for --endpoints, and HOLDFAST_CONFIG the default for --config.
+For TLS and authentication, use --ca, --cert, --key and --bearer-file, or their environment variables.
 
 \b
-Completion for your shell (or zsh_source, or fish_source):
+Shell completion (use zsh_source or fish_source for those shells):
   eval "$(_HOLDFAST_COMPLETE=bash_source holdfast)"
 """
 
@@ -106,7 +106,7 @@ class _RootGroup(click.Group):
             if error.option_name not in _COMMON_OPTIONS:
                 raise
             raise click.UsageError(
-                f"{error.option_name} stands after the command, as in: holdfast ls {error.option_name} ...",
+                f"{error.option_name} must follow the subcommand, as in: holdfast ls {error.option_name} ...",
                 ctx,
             ) from None
 
@@ -118,7 +118,7 @@ class _RootGroup(click.Group):
             raise click.exceptions.Exit(128 + signal.SIGINT) from None
         except OSError as error:
             if error.errno == errno.EPIPE:
-                raise  # click ends the command without a word
+                raise  # click exits silently on a broken pipe
             if error.filename is None:
                 redirect_to_devnull(sys.stdout)
             where = "" if error.filename is None else f"{error.filename}: "

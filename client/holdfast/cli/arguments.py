@@ -23,10 +23,10 @@ class Utf8Text(StringParamType):
         try:
             text.encode()
         except UnicodeEncodeError:
-            # Python keeps bytes that are no text as lone surrogates, which nothing can encode.
+            # Python represents undecodable bytes as lone surrogates, which cannot be encoded.
             typed = repr(os.fsencode(text))[1:]
             self.fail(
-                f"{typed} is not UTF-8; is the terminal or the script in another encoding?",
+                f"{typed} is not UTF-8; check the encoding of the terminal or script",
                 param,
                 ctx,
             )

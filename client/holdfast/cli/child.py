@@ -45,7 +45,7 @@ class SignalRelay:
         self._group: int | None = None
         self._signals = answered(FORWARDED_SIGNALS)
         self.stop_forwarded = False
-        """Whether the command was sent one of `STOP_SIGNALS`."""
+        """Whether a stop signal was forwarded to the child command."""
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
@@ -97,7 +97,7 @@ async def run_child(
     with Watchdog(grace) as watchdog:
         process = _start_process(command, environment, watchdog)
         group = process.pid
-        # Another thread waits for it: there is no other way that every system and every event loop has.
+        # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
         with relay.forward_to_group(group), _run_in_foreground(group):
             try:
@@ -126,9 +126,9 @@ def _start_process(
 
 async def _terminate_group(group: int, ended: asyncio.Future[int], grace: float) -> None:
     signal_group(group, signal.SIGTERM)
-    signal_group(group, signal.SIGCONT)  # a stopped process would not see the SIGTERM before
+    signal_group(group, signal.SIGCONT)  # a suspended process must resume to handle SIGTERM
     await asyncio.wait([ended], timeout=grace)
-    # Also when the command itself has ended: what it started and left behind works under the lost lock too.
+    # Kill the group even if the child has exited: its descendants have lost the lock too.
     signal_group(group, signal.SIGKILL)
     await ended
 
@@ -174,7 +174,7 @@ def _is_foreground(group: int) -> bool:
 
 
 def _set_foreground(group: int) -> None:
-    # From the background this call raises SIGTTOU in us, which would stop us; ignoring it is the documented way.
+    # In the background, tcsetpgrp would suspend this process unless SIGTTOU is ignored.
     before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     try:
         with contextlib.suppress(OSError):  # the group has ended already, or the terminal is gone

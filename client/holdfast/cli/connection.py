@@ -33,10 +33,10 @@ _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
 """The key under which the credential options are stored in click's `Context.meta`."""
 
 _CREDENTIAL_OPTIONS: Final = (
-    ("--ca", "ca_file", ENV_CA_FILE, "PEM file of who signs the nodes' certificates."),
-    ("--cert", "certificate_file", ENV_CERTIFICATE_FILE, "PEM file: the certificate to show."),
-    ("--key", "key_file", ENV_KEY_FILE, "PEM file: the key of --cert, if it is not in there."),
-    ("--bearer-file", "token_file", ENV_BEARER_FILE, "File with the bearer token to show."),
+    ("--ca", "ca_file", ENV_CA_FILE, "PEM file with the CA certificates that verify the nodes."),
+    ("--cert", "certificate_file", ENV_CERTIFICATE_FILE, "PEM file with the client certificate."),
+    ("--key", "key_file", ENV_KEY_FILE, "PEM file with the private key, if not in --cert."),
+    ("--bearer-file", "token_file", ENV_BEARER_FILE, "File with the bearer token."),
 )
 
 
@@ -62,8 +62,8 @@ def endpoints_option(command: CommandFunction) -> CommandFunction:
         default=ENDPOINTS_DEFAULT,
         show_envvar=True,
         metavar="URLS",
-        help="The nodes, separated by commas; any of them will do. Without it, those of `holdfast up`. Or another store: "
-        "sqlite:///locks.db, redis://host, ...",
+        help="Comma-separated URLs of any of the nodes (default: the cluster of `holdfast up`), or the URL of another "
+        "store, such as sqlite:///locks.db or redis://host.",
     )(command)
 
 
@@ -87,7 +87,7 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
     """Create a client for `endpoints`, or exit if the address is invalid or an in-memory store."""
     if endpoints.strip().startswith("memory:"):
         fail(
-            "--endpoints: locks in memory end with this command, and no other process sees them; use a file (sqlite:///locks.db)",
+            "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:///locks.db",
             exit_codes.USAGE,
         )
     try:
@@ -108,12 +108,12 @@ def require_cluster_address(endpoints: str) -> None:
     try:
         is_store = parse_store(endpoints) is not None
     except ModuleNotFoundError:
-        is_store = True  # of a kind whose extra is not installed
+        is_store = True  # a store whose extra is not installed
     except ValueError:
         return
     if is_store:
         fail(
-            "--endpoints: this is about the nodes of a cluster, and a store has none",
+            "--endpoints: this command needs the URLs of cluster nodes, not the URL of a store",
             exit_codes.USAGE,
         )
 

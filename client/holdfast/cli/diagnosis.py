@@ -90,11 +90,11 @@ def _check_responses(poll: Round) -> list[Finding]:
         for url, error in poll.errors_by_url.items()
     ]
     if not poll.reports:
-        advice = "check --endpoints, and whether any node runs"
-        return [*findings, Finding("answers", "bad", (), "no node answered", advice)]
-    seen = "every node that was asked answered"
+        advice = "check --endpoints and that the nodes are running"
+        return [*findings, Finding("answers", "bad", (), "no node responded", advice)]
+    seen = "every polled node responded"
     if others := sorted(find_members(poll) - poll.by_node.keys()):
-        seen += f"; --endpoints leaves out {', '.join(others)}"
+        seen += f"; --endpoints omits {', '.join(others)}"
     return findings or [Finding("answers", "ok", _node_names(poll), seen)]
 
 
@@ -105,8 +105,8 @@ def _report_non_members(names: set[str]) -> list[Finding]:
             "members",
             "warning",
             (name,),
-            "runs, but does not belong to the cluster",
-            f"if it was removed, stop it and take its address out of --endpoints; if it is new, run: holdfast members add {name}",
+            "the node is running but is not a cluster member",
+            f"stop a removed node and drop it from --endpoints; add a new node with: holdfast members add {name}",
         )
         for name in sorted(names)
     ]
@@ -119,10 +119,10 @@ def _exclude_nodes(poll: Round, names: set[str]) -> Round:
 def _advise_on_error(error: HoldfastError) -> str:
     """Return advice for a node whose status request failed."""
     if isinstance(error, NotAllowed):
-        return "it may be well: ask with a credential that may look at the cluster"
+        return "the node may be healthy: retry with a credential that can read the cluster status"
     if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
-        return "it may be well: its version is older than this question; upgrade it, or look at /v1/cluster"
-    return "look at the node's log; start it, or repair the way to it"
+        return "the node may be healthy but is too old to send a health report; upgrade it, or check /v1/cluster"
+    return "check the node's log; start the node or fix its network connection"
 
 
 def _check_cluster_id(poll: Round) -> list[Finding]:
@@ -135,16 +135,14 @@ def _check_cluster_id(poll: Round) -> list[Finding]:
 
 def _check_data_directories(poll: Round) -> list[Finding]:
     """Report nodes that their peers reject because they restarted with an empty data directory."""
-    seen = (
-        "its data directory is new: it has forgotten what it acknowledged, and the others refuse it"
-    )
+    seen = "the node lost its data directory, so its peers reject it"
     return [
         Finding(
             "data directory",
             "bad",
             (node,),
             seen,
-            f"give the old directory back, if it still exists; if it is lost, run: holdfast replace-node {node}",
+            f"restore the old data directory; if it is lost, run: holdfast replace-node {node}",
         )
         for node in sorted(find_unadmitted_nodes(poll))
     ]
@@ -166,20 +164,24 @@ def _check_leader(poll: Round) -> list[Finding]:
         )
         return [Finding("leader", "bad", lost, seen, advice)]
     if not leaders:
-        advice = "a majority of the nodes must run and reach each other; see the other findings"
+        advice = "a majority of the nodes must be running and connected; see the other findings"
         return [
-            Finding("leader", "bad", lost, "no node knows a leader: nothing is granted", advice)
+            Finding(
+                "leader", "bad", lost, "no node knows a leader: locks cannot be granted", advice
+            )
         ]
     if lost:
-        advice = (
-            "it is cut off from the leader: check the raft addresses and the network between them"
-        )
-        return [Finding("leader", "bad", lost, "knows no leader, although others do", advice)]
+        advice = "the node is cut off from the leader: check the raft addresses and the network"
+        return [
+            Finding(
+                "leader", "bad", lost, "the node knows no leader, although other nodes do", advice
+            )
+        ]
     if len(leaders) > 1:
-        seen = f"nodes name different leaders: {', '.join(leaders)}"
-        advice = "an election is under way; ask again, and if it stays so look at the network"
+        seen = f"nodes report different leaders: {', '.join(leaders)}"
+        advice = "a leader election is in progress; retry, and check the network if this persists"
         return [Finding("leader", "warning", _node_names(poll), seen, advice)]
-    return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} leads")]
+    return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} is the leader")]
 
 
 def _check_quorum(poll: Round) -> list[Finding]:
@@ -189,24 +191,32 @@ def _check_quorum(poll: Round) -> list[Finding]:
     needed = len(members) // 2 + 1
     spare = len(up) - needed
     if len(members) == 1:
-        seen = "the cluster has one node: it survives the loss of none"
+        seen = "the cluster has one node and cannot tolerate any failure"
         return [
-            Finding(
-                "majority", "warning", _node_names(poll), seen, "use three nodes where it matters"
-            )
+            Finding("majority", "warning", _node_names(poll), seen, "run three nodes in production")
         ]
     if spare < 0:
-        seen = (
-            f"{len(up)} of {len(members)} nodes are up, and {needed} are needed: nothing is granted"
-        )
+        seen = f"{len(up)} of {len(members)} nodes are up, and a quorum needs {needed}: locks cannot be granted"
         return [Finding("majority", "bad", down, seen, "start these nodes")]
     if spare == 0:
         seen = f"{len(up)} of {len(members)} nodes are up: the loss of one more stops the cluster"
-        advice = "bring back what is down before anything else is done to the cluster"
+        advice = "restart the failed nodes before making any other change to the cluster"
         return [Finding("majority", "bad", down, seen, advice)]
     if down:
-        return [Finding("majority", "bad", down, "is down; the others are enough", "start it")]
-    seen = "one node may be lost" if spare == 1 else f"up to {spare} nodes may be lost"
+        return [
+            Finding(
+                "majority",
+                "bad",
+                down,
+                "the node is down; the cluster still has a quorum",
+                "start the node",
+            )
+        ]
+    seen = (
+        "the cluster tolerates one node failure"
+        if spare == 1
+        else f"the cluster tolerates {spare} node failures"
+    )
     return [Finding("majority", "ok", _node_names(poll), seen)]
 
 
@@ -224,13 +234,13 @@ def _check_peer_connections(poll: Round) -> list[Finding]:
         "check the raft addresses, the firewall, the cluster secret and the certificates; "
         "holdfast_raft_frames_rejected_total and the nodes' logs say why one refuses the other"
     )
-    seen = f"are not connected with each other: {'; '.join(cut)}"
+    seen = f"no Raft connection between {'; '.join(cut)}"
     return [Finding("connections", "bad", tuple(cut), seen, advice)]
 
 
 def _check_lag(poll: Round) -> list[Finding]:
     if has_never_had_leader(poll):
-        return []  # a consequence
+        return []  # the leader check reports the cause
     behind = []
     unadmitted = find_unadmitted_nodes(poll)
     for report in poll.reports:
@@ -244,8 +254,8 @@ def _check_lag(poll: Round) -> list[Finding]:
                     "lag",
                     "bad",
                     (report.node,),
-                    f"is behind: {detail}",
-                    "wait if it was just started; otherwise its disk, its processor or its network is too slow",
+                    f"the node lags behind the leader: {detail}",
+                    "wait if the node has just started; otherwise check its disk, CPU and network",
                 )
             )
     if behind or unadmitted:
@@ -256,10 +266,10 @@ def _check_lag(poll: Round) -> list[Finding]:
 def _check_versions(poll: Round) -> list[Finding]:
     versions = sorted({report.version for report in poll.reports})
     if len(versions) > 1:
-        seen = f"different versions run: {', '.join(versions)}"
-        advice = "an upgrade is under way: finish it, one node after the other (docs/operations/upgrading.md)"
+        seen = f"nodes run different versions: {', '.join(versions)}"
+        advice = "finish the rolling upgrade, one node at a time (docs/operations/upgrading.md)"
         return [Finding("versions", "warning", _node_names(poll), seen, advice)]
-    return [Finding("versions", "ok", _node_names(poll), f"all run {versions[0]}")]
+    return [Finding("versions", "ok", _node_names(poll), f"all nodes run version {versions[0]}")]
 
 
 def _check_format_levels(poll: Round) -> list[Finding]:
@@ -267,15 +277,20 @@ def _check_format_levels(poll: Round) -> list[Finding]:
     known = {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
     common, highest = min(known.values()), max(known.values())
     if highest == current:
-        return [Finding("format level", "ok", _node_names(poll), f"the log is of level {current}")]
+        return [
+            Finding("format level", "ok", _node_names(poll), f"the log uses format level {current}")
+        ]
     if common == current:
         blockers = tuple(name for name, level in known.items() if level == common)
-        seen = f"the log is of level {current}; these know no higher one"
-        advice = "upgrade them, or remove format_level_max from their configuration, once you will not go back"
+        seen = f"the log uses format level {current}; these nodes support no higher level"
+        advice = (
+            "once you no longer need to roll back, upgrade these nodes or remove format_level_max from their "
+            "configuration"
+        )
     else:
         blockers = tuple(sorted(find_members(poll) - known.keys()))
-        seen = f"the log is of level {current}, and could be of level {common}"
-        advice = "every node of the configuration has to be connected with the leader at once: start those that are down"
+        seen = f"the log uses format level {current}, but the polled nodes support level {common}"
+        advice = "the format level rises only while every node is connected to the leader: start the nodes that are down"
     return [Finding("format level", "warning", blockers, seen, advice)]
 
 
@@ -285,23 +300,26 @@ def _check_disks(poll: Round) -> list[Finding]:
         syncs, free = report.raw["syncs"], report.raw["storage"]["free_bytes"]
         slow = syncs["p99_us"]
         if syncs["count"] == 0:
-            seen, advice = "has not synced anything yet", "ask again when it has done something"
+            seen, advice = (
+                "no fsync has been measured yet",
+                "retry after the node has written to its journal",
+            )
             findings.append(Finding("disk", "warning", (report.node,), seen, advice))
         elif slow > SYNC_US_WARNING:
             seen = (
-                f"one sync in a hundred takes {slow / 1000:.1f} ms or more (the median "
-                f"{syncs['median_us'] / 1000:.1f} ms, the longest {syncs['longest_us'] / 1000:.1f} ms)"
+                f"fsync is slow: p99 {slow / 1000:.1f} ms (median {syncs['median_us'] / 1000:.1f} ms, maximum "
+                f"{syncs['longest_us'] / 1000:.1f} ms)"
             )
-            advice = "put data_dir on a faster disk, alone; often it is a disk over a network, or of a shared machine"
+            advice = "move data_dir to a faster, dedicated disk; network and shared disks are a common cause"
             severity: Severity = "bad" if slow > SYNC_US_BAD else "warning"
             findings.append(Finding("disk", severity, (report.node,), seen, advice))
         if free is not None and free < FREE_BYTES_WARNING:
-            seen = f"{free / 2**30:.2f} GiB are free where its data is"
+            seen = f"only {free / 2**30:.2f} GiB are free on the data disk"
             severity = "bad" if free < FREE_BYTES_BAD else "warning"
-            advice = "make room: a node whose disk is full stops"
+            advice = "free up disk space: a node stops when its disk is full"
             findings.append(Finding("disk space", severity, (report.node,), seen, advice))
     slowest = max(report.raw["syncs"]["p99_us"] for report in poll.reports)
-    seen = f"99 of 100 syncs take {slowest / 1000:.1f} ms or less on every node"
+    seen = f"p99 fsync latency is at most {slowest / 1000:.1f} ms on every node"
     return findings or [Finding("disk", "ok", _node_names(poll), seen)]
 
 
@@ -322,9 +340,10 @@ def _check_done_records(poll: Round) -> list[Finding]:
         if used * 100 >= limits[name] * DONE_PERCENT_WARNING
     ]
     if not high:
-        seen = f"below {DONE_PERCENT_WARNING} % of their limits"
+        seen = f"stored results use less than {DONE_PERCENT_WARNING} % of their limits"
         return [Finding("done records", "ok", _node_names(poll), seen)]
-    seen = f"results and attempts use {' and '.join(high)}; at the limit, once() is refused before its work and complete() after it"
+    seen = f"stored results and attempts use {' and '.join(high)}; "
+    seen += "at the limit, once() is refused before its work and complete() after it"
     advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/operations/backup-and-restore.md)"
     return [Finding("done records", "warning", (), seen, advice)]
 
@@ -341,13 +360,13 @@ def _check_settings(poll: Round) -> list[Finding]:
         seen = f"{name} differs: " + "; ".join(
             f"{', '.join(nodes)}: {value}" for value, nodes in sorted(values.items())
         )
-        advice = "give all nodes the same cluster.yml, and restart those that had another one"
+        advice = "give all nodes the same cluster.yml, and restart those whose file changed"
         if name == "limits":
-            advice += "; nodes with other limits (or quotas) refuse each other"
+            advice += "; nodes with different limits or quotas refuse each other"
         severity: Severity = "bad" if name == "limits" else "warning"
         findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
     return findings or [
-        Finding("settings", "ok", _node_names(poll), "no differences between the nodes")
+        Finding("settings", "ok", _node_names(poll), "all nodes have the same settings")
     ]
 
 
@@ -385,21 +404,21 @@ def _check_clock_drift(first: Round, second: Round) -> list[Finding]:
     for one, other in combinations(pairs, 2):
         slow, fast = relative_clock_rate_bounds(pairs[one], pairs[other])
         widest = max(widest, fast - 1, 1 - slow)
-        # What is certain: the bound that is nearer to 1.
+        # Only the bound nearer to 1 is proven drift.
         drift = max(slow - 1, 1 - fast)
         if drift > CLOCK_DRIFT_WARNING:
-            seen = f"their clocks run apart by {drift:.2%} at least"
+            seen = f"the nodes' clock rates differ by at least {drift:.2%}"
             advice = (
-                "mend the clock of the machine that is wrong (see chronyc tracking, or its clock source). "
-                f"Beyond {CLOCK_DRIFT_BAD:.0%} holders may rely on a lease for too long: take it out of the cluster"
+                f"fix the faulty machine's clock (check chronyc tracking and the clock source). Above {CLOCK_DRIFT_BAD:.0%} "
+                "drift, holders may rely on an expired lease: take the machine out of the cluster"
             )
             severity: Severity = "bad" if drift > CLOCK_DRIFT_BAD else "warning"
             findings.append(Finding("clocks", severity, (one, other), seen, advice))
     if findings or len(pairs) < 2:
         return findings
-    seen = f"no two clocks run apart by more than {widest:.2%}"
+    seen = f"clock rates differ by at most {widest:.2%}"
     if widest > CLOCK_DRIFT_BAD:
-        seen += ", which says little: the answers took too long"
+        seen += ", which is inconclusive because the responses were slow"
         advice = "measure for longer (--seconds)"
         return [Finding("clocks", "warning", tuple(pairs), seen, advice)]
     return [Finding("clocks", "ok", tuple(pairs), seen)]
@@ -412,20 +431,20 @@ def _check_certificates(poll: Round, now_ms: int) -> list[Finding]:
             seen_any = True
             what = f"{certificate['use']} ({certificate['file']})"
             if certificate["not_after_ms"] is None:
-                seen, advice = f"{what}: {certificate['error']}", "put the file back"
+                seen, advice = f"{what}: {certificate['error']}", "restore the certificate file"
                 findings.append(Finding("certificates", "bad", (report.node,), seen, advice))
                 continue
             days = (certificate["not_after_ms"] - now_ms) / DAY_MS
             if days < CERTIFICATE_DAYS_WARNING:
-                detail = "has ended" if days < 0 else f"ends in {days:.1f} days"
+                detail = "has expired" if days < 0 else f"expires in {days:.1f} days"
                 severity: Severity = "bad" if days < CERTIFICATE_DAYS_BAD else "warning"
-                advice = "put a new one in its place: it is taken for the next connection, without a restart"
+                advice = "replace the certificate file; new connections use it without a restart"
                 findings.append(
                     Finding("certificates", severity, (report.node,), f"{what} {detail}", advice)
                 )
     if findings or not seen_any:
         return findings
-    seen = f"none ends within {CERTIFICATE_DAYS_WARNING} days"
+    seen = f"no certificate expires within {CERTIFICATE_DAYS_WARNING} days"
     return [Finding("certificates", "ok", _node_names(poll), seen)]
 
 
@@ -439,14 +458,14 @@ def _check_stability(first: Round, second: Round) -> list[Finding]:
             continue
         if report.raw["leader_changes"] > earlier.raw["leader_changes"]:
             seen, advice = (
-                "another leader came while we looked",
-                "if it happens again: slow disks, a busy machine or the network",
+                "the leader changed during the check",
+                "if this recurs, check for slow disks, CPU overload and network problems",
             )
             findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
         if report.raw["stalls"] > earlier.raw["stalls"]:
             seen, advice = (
-                "its process was held up for half an election time",
-                "give it a processor that it does not share",
+                "the node's process stalled for half an election timeout",
+                "give the node a dedicated CPU core",
             )
             findings.append(Finding("stalls", "warning", (report.node,), seen, advice))
     return findings

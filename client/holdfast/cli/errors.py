@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 _AUTHENTICATION_HINT: Final = (
-    "the cluster asks who calls, and your credential is missing or unknown: "
-    f"give --bearer-file FILE or --cert FILE ({ENV_BEARER} in the environment)"
+    "the cluster requires authentication, and your credential is missing or unknown: pass --bearer-file FILE or "
+    f"--cert FILE, or set {ENV_BEARER}"
 )
 
 

@@ -22,6 +22,7 @@ _INDENT_MAX: Final = 30
 
 class HelpFormatter(click.HelpFormatter):
     """A click help formatter that also wraps the rows of preformatted tables."""
+
     def write_text(self, text: str) -> None:
         """Write help text, wrapping table rows to the available width."""
         width = max(self.width - self.current_indent, 11)

@@ -91,7 +91,7 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
     if command[0] != "--":
         if command[0].startswith("-"):
             raise click.UsageError(
-                f"options stand before the key: {command[0]} is read as the command"
+                f"options must come before the key: {command[0]} would be run as the command"
             )
         return command
     if len(command) == 1:
@@ -174,7 +174,7 @@ def _print_wait_notice(request: LockRequest) -> None:
     if sys.stderr.isatty() and not request.quiet:
         show_command = f"holdfast show {shlex.quote(request.key)}"
         print_notice(
-            f"waiting for {request.key!r} (Ctrl-C ends it); to see who holds it: {show_command}"
+            f"waiting for {request.key!r} (Ctrl-C cancels); to see who holds it: {show_command}"
         )
 
 
@@ -192,7 +192,7 @@ def _avoid_conflict_exit_code(error: holdfast.HoldfastError, code: int) -> int:
 def _shell_hint(command: tuple[str, ...]) -> str:
     """Return a hint to use `sh -c` if the command looks like a quoted shell line, which `consul lock` accepts."""
     is_line = len(command) == 1 and " " in command[0]
-    return "; for a line of shell, write: -- sh -c '...'" if is_line else ""
+    return "; to run a shell command line, use: -- sh -c '...'" if is_line else ""
 
 
 def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast.Lock[Any]]:

@@ -17,7 +17,7 @@ CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
 
 def json_option(command: CommandFunction) -> CommandFunction:
     """Add the `--json` flag to a command."""
-    return click.option("--json", "as_json", is_flag=True, help="Answer in JSON, for scripts.")(
+    return click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")(
         command
     )
 
@@ -25,14 +25,14 @@ def json_option(command: CommandFunction) -> CommandFunction:
 def pagination_options(command: CommandFunction) -> CommandFunction:
     """Add `--limit` and `--after` to a command that lists keys."""
     after = click.option(
-        "--after", metavar="KEY", help="Continue after this key (where the last list ended)."
+        "--after", metavar="KEY", help="Start after this key, to get the next page."
     )
     limit = click.option(
         "--limit",
         type=click.IntRange(1, wire.LIST_LIMIT_MAX),
         default=100,
         show_default=True,
-        help="How many at most.",
+        help="Maximum number of keys to list.",
     )
     return limit(after(command))
 
@@ -45,10 +45,15 @@ def operator_option(command: CommandFunction) -> CommandFunction:
         envvar="HOLDFAST_OPERATOR",
         show_envvar=True,
         metavar="NAME",
-        help="Who does it.",
+        help="Your name, recorded in the lock's history.",
     )(command)
 
 
 def reason_option(command: CommandFunction) -> CommandFunction:
     """Add the required `--reason` option to a command."""
-    return click.option("--reason", required=True, metavar="TEXT", help="Why.")(command)
+    return click.option(
+        "--reason",
+        required=True,
+        metavar="TEXT",
+        help="The reason, recorded in the lock's history.",
+    )(command)

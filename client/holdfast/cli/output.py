@@ -73,7 +73,7 @@ def print_verified(path: Path, fields: Mapping[str, object], *, as_json: bool) -
     if as_json:
         print_json({"directory" if path.is_dir() else "file": str(path), "ok": True, **fields})
         return
-    print_line(f"{path} is whole")
+    print_line(f"{path} is intact")
     print_fields(fields)
 
 

@@ -72,7 +72,7 @@ def counter_rate(before: ReportsByUrl, now: ReportsByUrl, name: str) -> float | 
         if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
             seconds = report.clock - earlier.clock
             more = report.raw["locks"][name] - earlier.raw["locks"][name]
-            if seconds > 0 and more >= 0:  # else it was restarted, and has not caught up
+            if seconds > 0 and more >= 0:  # otherwise the node restarted and has not caught up
                 return float(more / seconds)
     return None
 
@@ -81,11 +81,11 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
     """Summarize the cluster's leader, lock counts and rates in one line."""
     informed = find_report_with_leader(now)
     if not collect_reports(now).reports:
-        return "no node answers"
+        return "no node responds"
     if not has_quorum(collect_reports(now)):
-        return "no majority of the nodes is up: nothing is granted"
+        return "no majority of the nodes is up: locks cannot be granted"
     if informed is None:
-        return "no leader: nothing is granted"
+        return "no leader: locks cannot be granted"
     freshest = max(
         collect_reports(now).reports, key=lambda report: int(report.raw["applied_index"])
     )

@@ -48,18 +48,18 @@ class Watchdog:
         self._is_watching = False
 
     def __enter__(self) -> Self:
-        # An image without a shell: the command runs as it would without a watchdog.
+        # In an image without a shell, the child runs without a watchdog.
         with contextlib.suppress(FileNotFoundError):
             self._shell = subprocess.Popen(  # noqa: S603 - a fixed script and a number
                 [SHELL, "-c", _SCRIPT, "sh", str(self._grace_deciseconds)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
-                # A reader of the command's output does not wait for the shell.
+                # Do not keep the child's output pipe open.
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
                 env={"PATH": os.defpath},
-                # Signals to the group of this process, SIGKILL above all, are not for the shell.
+                # The shell must survive a SIGKILL sent to this process's group.
                 start_new_session=True,
             )
         return self

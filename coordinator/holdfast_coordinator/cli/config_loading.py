@@ -42,7 +42,7 @@ def resolve_config_path(explicit_path: Path | None) -> Path:
         return explicit_path
     if not Path(CONFIG_FILE_NAME).exists():
         fail(
-            f"there is no {CONFIG_FILE_NAME} in this folder; name a file with --config, or write one: holdfast config init",
+            f"there is no {CONFIG_FILE_NAME} in this folder; pass --config FILE, or create one with: holdfast config init",
             exit_codes.USAGE,
         )
     return Path(CONFIG_FILE_NAME)

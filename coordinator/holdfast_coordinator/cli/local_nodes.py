@@ -62,7 +62,7 @@ def create_readiness_tls_context(config: ClusterConfig) -> ssl.SSLContext | None
     context.verify_mode = ssl.CERT_NONE
     files = config.http_tls.of(config.nodes[0].name)
     if files.demands:
-        with contextlib.suppress(OSError):  # the node says better what is wrong with it
+        with contextlib.suppress(OSError):  # the node reports a bad certificate in more detail
             context.load_cert_chain(files.certificate, files.key, password=lambda: b"")
     return context
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 
-NO_LEADER_MESSAGE: Final = "no node answered that knows a leader"
+NO_LEADER_MESSAGE: Final = "no reachable node knows a leader"
 
 
 class MembershipChangeError(Exception):
@@ -88,7 +88,7 @@ async def reconcile_members(
         else:
             if membership.name != cluster:
                 raise MembershipChangeError(
-                    f"the nodes are of cluster {membership.name}, and the file of {cluster}"
+                    f"the nodes belong to cluster {membership.name}, but the file describes cluster {cluster}"
                 )
             present = membership.members
             _check_address_conflicts(wanted, present)
@@ -103,7 +103,7 @@ async def reconcile_members(
             report_progress(blocker)
             last_reported = blocker
         if blocker and not await api.wait():
-            raise MembershipChangeError(f"time is over: {blocker}. Run it again to continue")
+            raise MembershipChangeError(f"timed out: {blocker}. Run the command again to resume")
 
 
 async def _take_next_step(
@@ -119,7 +119,7 @@ async def _take_next_step(
     """
     for name, each in present.items():
         if not each.votes and name not in surplus:
-            return f"{name} belongs to the cluster, and catches up"
+            return f"{name} has joined the cluster and is catching up"
     for name, addresses in wanted.items():
         if name not in present:
             if refusal := await api.add(name, addresses):
@@ -142,13 +142,14 @@ def _check_address_conflicts(
         member = present.get(name)
         if member is not None and member.addresses != addresses:
             raise MembershipChangeError(
-                f"{name} is at {member.addresses.raft} ({member.addresses.http}), and the file has {addresses.raft} ({addresses.http}). If it has moved: "
-                f"holdfast replace-node {name} --config FILE"
+                f"{name} is at {member.addresses.raft} ({member.addresses.http}), but the file lists {addresses.raft} "
+                f"({addresses.http}). If the node has moved, run: holdfast replace-node {name} --config FILE"
             )
         for other, each in present.items():
             if other != name and addresses.raft == each.addresses.raft:
                 raise MembershipChangeError(
-                    f"the file has {name} where {other} is: {addresses.raft}. If {other} is gone: holdfast members remove {other}"
+                    f"the file gives {name} the address of member {other}: {addresses.raft}. If {other} is gone, run: holdfast "
+                    f"members remove {other}"
                 )
 
 

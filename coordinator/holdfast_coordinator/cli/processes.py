@@ -45,7 +45,7 @@ class NodeProcess:
 
     def terminate(self) -> None:
         """Send SIGTERM unless the process has already exited."""
-        with contextlib.suppress(ProcessLookupError):  # ended already: what was asked for
+        with contextlib.suppress(ProcessLookupError):  # already exited
             self._process.terminate()
 
     def kill(self) -> None:
@@ -115,7 +115,7 @@ class SubprocessLauncher:
         """Return whether the node's readiness endpoint responds with 200."""
         import aiohttp
 
-        assert self._http is not None, "ProcessWorld is used outside `async with`"  # noqa: S101 -- a caller's mistake
+        assert self._http is not None, "SubprocessLauncher is used outside `async with`"  # noqa: S101 -- a caller's mistake
         try:
             async with self._http.get(self._ready_urls[node]) as response:
                 return response.status == 200
@@ -154,7 +154,7 @@ def _probe_listen_error(host: str, port: int) -> str | None:
         with socket.socket(family, kind, protocol) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
-            # Linux lets two sockets bind with SO_REUSEADDR as long as neither listens: only this tells.
+            # Linux lets two sockets bind with SO_REUSEADDR as long as neither listens, so only listen() detects the conflict.
             probe.listen(1)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:

@@ -103,21 +103,21 @@ async def replace_machine(
     if all(
         _is_connected_to_replacement(plan, each) for each in reported.values()
     ) and await _is_replacement_ready(plan, api):
-        report_progress(f"{plan.node} is back already; there is nothing to do")
+        report_progress(f"{plan.node} has already rejoined the cluster; there is nothing to do")
         return
     await _check_old_node_stopped(plan, api, reported)
     for name in plan.other_nodes:
         if reported[name].epoch == plan.epoch:
             continue
         if (refusal := await api.reload(name)) is not None:
-            raise UnsafeReplacementError(f"{name} does not take over the new address: {refusal}")
-        report_progress(f"{name} looks for {plan.node} at {plan.addresses[plan.node].raft}")
+            raise UnsafeReplacementError(f"{name} failed to reload the new address: {refusal}")
+        report_progress(f"{name} now connects to {plan.node} at {plan.addresses[plan.node].raft}")
         await check_other_nodes(plan, api)
     await _wait_until_started(plan, api, report_progress)
     if await _admit_replacement(plan, api):
         report_progress(f"{plan.node} is admitted")
     await _wait_until_ready(plan, api)
-    report_progress(f"{plan.node} has caught up, and counts again")
+    report_progress(f"{plan.node} has caught up and counts towards the quorum again")
 
 
 async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[str, NodeStatus]:
@@ -129,16 +129,16 @@ async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[
     majority = len(plan.addresses) // 2 + 1
     if len(others) < majority:
         raise UnsafeReplacementError(
-            f"{len(others)} of {len(plan.addresses)} nodes are left without {plan.node}, which is no majority: nothing that was "
-            "acknowledged can be vouched for by them. Bring another node back with its directory, or restore a backup"
+            f"only {len(others)} of {len(plan.addresses)} nodes remain without {plan.node}, which is not a quorum, so "
+            "acknowledged writes may be missing. Restart another node with its data directory, or restore a backup"
         )
     reported = {}
     for name in others:
         each = await api.fetch_status(name)
         if each is None:
             raise UnsafeReplacementError(
-                f"{name} does not answer at {plan.addresses[name].http}; bring it back first, one node at a time. (If it is lost "
-                f"too, and the others are a majority: --without {name})"
+                f"{name} does not respond at {plan.addresses[name].http}; restart it first. If it is lost too and the "
+                f"remaining nodes form a quorum, pass --without {name}"
             )
         reported[name] = each
     for name, each in reported.items():
@@ -146,7 +146,7 @@ async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[
             raise UnsafeReplacementError(f"{name} {reason}")
     if len(leaders := {each.leader for each in reported.values()}) > 1:
         raise UnsafeReplacementError(
-            f"the nodes name different leaders ({', '.join(map(str, leaders))}); try again"
+            f"the nodes report different leaders ({', '.join(map(str, leaders))}); retry after the election"
         )
     return reported
 
@@ -154,21 +154,23 @@ async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[
 def _find_replacement_blocker(plan: ReplacementPlan, reported: NodeStatus) -> str | None:
     """Return why a surviving node's status prevents the replacement, or None."""
     if reported.cluster != plan.cluster:
-        return f"is of cluster {reported.cluster}, and the file of {plan.cluster}"
+        return (
+            f"belongs to cluster {reported.cluster}, but the file describes cluster {plan.cluster}"
+        )
     if reported.epoch not in (plan.epoch - 1, plan.epoch):
         return (
-            f"goes by epoch {reported.epoch}, and the file has {plan.epoch}: a change raises it by one. Give every node the newest "
-            "cluster.yml, and restart those that have missed a change"
+            f"uses epoch {reported.epoch}, but the file has {plan.epoch}; each address change must increase epoch by one. "
+            "Give every node the newest cluster.yml, and restart those that missed a change"
         )
     if reported.addresses.keys() != plan.addresses.keys():
-        return "knows other nodes than the file names; write those into it that `holdfast members` shows"
+        return "has different members than the file; update the file to match `holdfast members`"
     moved = [
         name
         for name, place in plan.addresses.items()
         if name != plan.node and reported.addresses[name] != place
     ]
     if moved:
-        return f"has another address for {moved[0]} than the file; change one node at a time"
+        return f"has a different address for {moved[0]} than the file; change one node at a time"
     if reported.leader is None or not reported.is_ready:
         return "is not ready: it knows no leader, or has not caught up yet"
     return None
@@ -187,7 +189,7 @@ async def _check_old_node_stopped(
         if each.epoch == plan.epoch:
             if each.addresses[plan.node] != new:
                 raise UnsafeReplacementError(
-                    f"{name} has epoch {plan.epoch} too, but another address for {plan.node}; raise epoch in the file"
+                    f"{name} already uses epoch {plan.epoch} with a different address for {plan.node}; raise epoch in the file"
                 )
             continue
         if each.addresses[plan.node] == new:
@@ -196,13 +198,13 @@ async def _check_old_node_stopped(
             )
         if each.states[plan.node] != "unreachable":
             raise UnsafeReplacementError(
-                f"{name} is connected with {plan.node}; stop it first, or leave it where it is"
+                f"{name} is still connected to {plan.node}; stop the old node before replacing it"
             )
         old |= {each.addresses[plan.node].raft, _host_and_port(each.addresses[plan.node].http)}
     for address in sorted(old - {new.raft, _host_and_port(new.http)}):
         if await api.is_listening(address):
             raise UnsafeReplacementError(
-                f"the old {plan.node} still answers at {address}; stop it first, and see that it does not start again"
+                f"the old {plan.node} is still listening at {address}; stop it and prevent it from restarting"
             )
 
 
@@ -233,13 +235,13 @@ async def _wait_until_started(
             notified = True
         if not await api.wait():
             raise UnsafeReplacementError(
-                f"{plan.node} does not answer at {place.http}; start it there with an empty data directory and the new "
-                "cluster.yml, then ask again"
+                f"{plan.node} does not respond at {place.http}; start it there with an empty data directory and the new "
+                "cluster.yml, then retry"
             )
     if (status.cluster, status.epoch) != (plan.cluster, plan.epoch):
         raise UnsafeReplacementError(
-            f"{plan.node} was started with another cluster.yml (cluster {status.cluster}, epoch {status.epoch}); give it "
-            "the new one"
+            f"{plan.node} was started with a different cluster.yml (cluster {status.cluster}, epoch {status.epoch}); "
+            "restart it with the new file"
         )
 
 
@@ -266,7 +268,7 @@ async def _wait_until_ready(plan: ReplacementPlan, api: ReplacementApi) -> None:
     while not await _is_replacement_ready(plan, api):
         if not await api.wait():
             raise UnsafeReplacementError(
-                f"{plan.node} is admitted, and has not caught up yet; ask again later"
+                f"{plan.node} is admitted but has not caught up yet; run the command again later"
             )
 
 
@@ -279,12 +281,12 @@ class PollTimer:
     """A timer that paces a polling loop and tracks its deadline."""
 
     def __init__(self, seconds: float) -> None:
-        self._deadline = time.monotonic() + seconds  # noqa: TID251 - a person's time
+        self._deadline = time.monotonic() + seconds  # noqa: TID251 - a command-line timeout
 
     async def wait(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        return time.monotonic() < self._deadline  # noqa: TID251 - a person's time
+        return time.monotonic() < self._deadline  # noqa: TID251 - a command-line timeout
 
 
 class HttpReplacementApi(PollTimer):
@@ -353,7 +355,11 @@ class HttpReplacementApi(PollTimer):
 
 
 def _error_detail(status: int, payload: Mapping[str, Any]) -> str:
-    return str(payload.get("detail", f"it answered {status}" if status else "it does not answer"))
+    return str(
+        payload.get(
+            "detail", f"the node returned HTTP {status}" if status else "the node does not respond"
+        )
+    )
 
 
 async def replace_over_http(

@@ -153,7 +153,7 @@ class Supervisor:
                     keepers.create_task(self._keep_running(node))
         finally:
             reminder.cancel()
-        if not self._stop.is_set():  # only without restarts: one after the other has died
+        if not self._stop.is_set():  # restarts are disabled and every node has died
             self._exit_code = exit_codes.FAILED
         self._report(SupervisorEvent("stopped"))
         return self._exit_code
@@ -171,7 +171,9 @@ class Supervisor:
             try:
                 child = await self._launcher.start(node)
             except OSError as error:
-                self._abort_startup(node, f"no process can be started: {error}", exit_codes.FAILED)
+                self._abort_startup(
+                    node, f"cannot start the node's process: {error}", exit_codes.FAILED
+                )
                 return
             self._report(SupervisorEvent("started", node=node, pid=child.pid))
             status = await self._wait_for_exit(node, child)

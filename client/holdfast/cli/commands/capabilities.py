@@ -32,13 +32,13 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 
-@click.command(short_help="What a store can and cannot promise.")
+@click.command(short_help="Show the guarantees of a lock store.")
 @click.argument("url", required=False)
 @click.option(
     "--require",
     metavar="CAPABILITY=VALUE",
     multiple=True,
-    help="Exit with 1 and a sentence if the store promises less; may be repeated.",
+    help="Exit with code 1 if the store lacks this guarantee; may be repeated.",
 )
 @json_option
 def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> None:
@@ -49,7 +49,7 @@ def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> No
       0  the store meets every --require
       1  the store does not meet a requirement
       2  unknown store, capability or value
-    """  # noqa: D301 - click reads the backspace
+    """
     try:
         stores = data.ALL if url is None else (_detect_capabilities(url),)
         for each in stores:
@@ -104,14 +104,12 @@ def _detect_capabilities(url: str) -> data.Capabilities:
         version = asyncio.run(version_behind(address.url))
     except ConnectionError as error:
         print_notice(
-            f"{address.shown} did not say what it is ({error}): shown is what a Redis promises"
+            f"could not identify the server at {address.shown} ({error}); showing the guarantees of Redis"
         )
         return data.REDIS
     if version is None:
         return data.REDIS
-    print_notice(
-        f"{address.shown} is the port for Redis clients of a cluster of Holdfast {version}"
-    )
+    print_notice(f"{address.shown} is the Redis-compatible port of a Holdfast {version} cluster")
     return data.REDIS_PORT
 
 

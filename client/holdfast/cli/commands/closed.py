@@ -16,12 +16,12 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 from holdfast.reading.escaping import escaped
 
 
-@click.command(short_help="The keys that are closed.")
+@click.command(short_help="List keys that are done, in doubt or delayed.")
 @click.argument("prefix", default="")
 @click.option(
     "--by",
     type=click.Choice(["delay", "in_doubt", "done"]),
-    help="Only those that are closed for this reason.",
+    help="List only the keys that are closed for this reason.",
 )
 @pagination_options
 @endpoints_option
@@ -50,7 +50,7 @@ def closed(
         table.add_row(escaped(each.key), each.by, str(each.token), describe_end(each), left, result)
     create_console().print(table)
     if page.next is not None:
-        print_notice(f"there are more: --after {shlex.quote(page.next)}")
+        print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
 
 
 async def _list_closed_keys(

@@ -20,7 +20,7 @@ BEARER_PREFIX: Final = "holdfast_"
 RANDOM_BYTES: Final = 32
 
 
-@click.group(short_help="Make a bearer token and its digest.")
+@click.group(short_help="Generate and hash bearer tokens.")
 def credential() -> None:
     """Generate and hash the bearer tokens that authenticate clients.
 
@@ -28,7 +28,7 @@ def credential() -> None:
     """
 
 
-@credential.command("new", short_help="A new one: random, and kept nowhere.")
+@credential.command("new", short_help="Generate a random bearer token.")
 @json_option
 def new(as_json: bool) -> None:
     """Print a new 256-bit random bearer token and its digest.
@@ -43,7 +43,7 @@ def new(as_json: bool) -> None:
     click.echo(f"bearer_sha256  {hash_token(token)}")
 
 
-@credential.command("digest", short_help="The digest of a bearer token.")
+@credential.command("digest", short_help="Print the digest of a bearer token.")
 def digest() -> None:
     """Read an existing bearer token from standard input and print its SHA-256 digest.
 

@@ -38,18 +38,18 @@ _sync_file: Final = getattr(os, "fdatasync", os.fsync)
 SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 
 
-@click.command(short_help="What is wrong with the cluster, and what to do.")
+@click.command(short_help="Check the cluster's health and suggest remedies.")
 @click.option(
     "--seconds",
     type=SecondsRange(0.1, 600),
     default=POLL_INTERVAL_SECONDS_DEFAULT,
     show_default=True,
-    help="Between the two looks at each node; the longer, the closer clocks are compared.",
+    help="Time between the two polls of each node; a longer time measures clock drift more precisely.",
 )
 @click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Also measure the disk under this directory of this machine, with syncs of our own.",
+    help="Also measure the fsync latency of this local directory.",
 )
 @endpoints_option
 @json_option
@@ -64,7 +64,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       0   no critical problem (there may be warnings)
       1   a critical problem was found
       69  no node responded
-    """  # noqa: D301 - click reads the backspace
+    """
     findings = run_async(_poll_and_diagnose(endpoints, seconds))
     if data_dir is not None:
         findings.append(measure_disk(data_dir))
@@ -91,7 +91,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
         first = collect_reports(await client.reports())
         await asyncio.sleep(seconds)
         second = collect_reports(await client.reports())
-    now = datetime.now(UTC)  # certificates end by the calendar
+    now = datetime.now(UTC)  # certificate expiry is in wall-clock time
     return diagnose(first, second, now_ms=int(now.timestamp() * 1000))
 
 
@@ -108,10 +108,10 @@ def measure_disk(directory: Path) -> Finding:
                 times.append(clock.now() - began)
     except OSError as error:
         seen = f"{directory}: {error.strerror or error}"
-        return Finding("disk here", "bad", (), seen, "the node has to be able to write there")
+        return Finding("disk here", "bad", (), seen, "make the directory writable for the node")
     times.sort()
     median_ms, longest_ms = times[len(times) // 2] * 1000, times[-1] * 1000
-    seen = f"{directory}: a sync takes {median_ms:.2f} ms (the median of {PROBE_SYNCS}; the longest {longest_ms:.2f} ms)"
+    seen = f"{directory}: fsync takes {median_ms:.2f} ms (median of {PROBE_SYNCS}; maximum {longest_ms:.2f} ms)"
     if median_ms * 1000 > SYNC_US_WARNING:
         severity: Severity = "bad" if median_ms * 1000 > SYNC_US_BAD else "warning"
         return Finding("disk here", severity, (), seen, "put the data directory on a faster disk")

@@ -19,15 +19,21 @@ from holdfast.cli.lock_runner import (
 
 
 @click.command(
-    short_help="Run a command while being the leader.",
+    short_help="Run a command as the leader of an election.",
     context_settings={"allow_interspersed_args": False},
 )
 @click.option(
-    "-w", "--wait", type=SecondsRange(min=0), metavar="SEC", help="Campaign at most this long."
+    "-w",
+    "--wait",
+    type=SecondsRange(min=0),
+    metavar="SEC",
+    help="Maximum time to wait for leadership.",
 )
-@ttl_option("How long the others wait if the leader is killed.")
-@grace_option("When the leadership is lost: how long between SIGTERM and SIGKILL for the command.")
-@click.option("--owner", metavar="TEXT", help="How others see the leader (host:process id).")
+@ttl_option("Lease duration: how long other candidates wait if the leader is killed.")
+@grace_option("Time between SIGTERM and SIGKILL for COMMAND if leadership is lost.")
+@click.option(
+    "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
+)
 @endpoints_option
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
@@ -50,7 +56,7 @@ def elect(
 
     Signals and exit codes work as in `holdfast lock`: 75 means that leadership was lost and COMMAND was stopped. Run
     this command in a loop to campaign again.
-    """  # noqa: D301 - click reads the backspace
+    """
     request = LockRequest(
         endpoints=endpoints,
         key=name,

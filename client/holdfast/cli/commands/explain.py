@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import holdfast
 
 
-@click.command(short_help="Why a key is held, who waits for whom, and how long it takes.")
+@click.command(short_help="Explain who holds a lock and what blocks each waiter.")
 @click.argument("key")
 @endpoints_option
 @json_option
@@ -52,7 +52,7 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
 def format_grant_statistics(explanation: holdfast.Explanation) -> str:
     """Format a lock's number of grants with their median and longest wait and hold times."""
     if not explanation.grants:
-        return f"no grants of it are kept (since revision {explanation.since})"
+        return f"no grants of this key are recorded since revision {explanation.since}"
     grants = "1 grant" if explanation.grants == 1 else f"{explanation.grants} grants"
     text = f"{grants} since revision {explanation.since}"
     if explanation.waited is not None:

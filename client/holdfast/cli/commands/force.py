@@ -16,19 +16,19 @@ if TYPE_CHECKING:
     import holdfast
 
 
-@click.command(short_help="End the hold of another owner.")
+@click.command(short_help="Forcibly release another owner's lock.")
 @click.argument("key")
 @reason_option
 @operator_option
 @click.option(
     "--token",
     type=click.IntRange(1),
-    help="End this hold only. Without it: the present hold of KEY.",
+    help="Release only the hold with this token (default: the current hold).",
 )
 @click.option(
     "--ledger",
     metavar="URL",
-    help="Tell the payment ledger at this SQLAlchemy URL, so that the old holder is refused there too.",
+    help="SQLAlchemy URL of a payment ledger that should reject the old holder's writes.",
 )
 @endpoints_option
 @json_option
@@ -53,7 +53,7 @@ def force(
       0   the lock was released (and the ledger updated)
       1   no such hold, or the ledger was unreachable
       69  no node responded
-    """  # noqa: D301 - click reads the backspace
+    """
     if ledger is not None:
         require_ledger()
     ended = run_async(_force_release(endpoints, key, reason, operator, token))
@@ -71,9 +71,9 @@ def force(
     print_line(f"{key}: ended the hold of token {tokens}; the floor is {ended.floor}")
     if floor_raised is not None:
         print_line(
-            "the ledger refuses everything below it now"
+            "the ledger now rejects fencing tokens below the floor"
             if floor_raised
-            else "the ledger has seen a newer holder already: it refuses everything below that"
+            else "the ledger has seen a newer holder and already rejects older fencing tokens"
         )
 
 
@@ -83,5 +83,5 @@ async def _force_release(
     async with connect(endpoints) as client:
         forced = await client.force_release(key, reason=reason, operator=operator, token=token)
         last_token = forced.tokens[-1]
-        print_notice(f"ended (should anything fail now, ask again with --token {last_token})")
+        print_notice(f"lock released; if a later step fails, retry with --token {last_token}")
         return forced

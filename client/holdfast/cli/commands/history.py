@@ -46,7 +46,8 @@ class TimestampType(click.ParamType[datetime]):
         moment = _parse_timestamp(as_seen(value))
         if moment is None:
             self.fail(
-                f"{value!r} is no time: 2026-11-24 or 2026-11-24T09:30, with +01:00 or not (then UTC), or Unix seconds"
+                f"{value!r} is not a valid time; use 2026-11-24, 2026-11-24T09:30 (UTC), 2026-11-24T09:30+01:00, or Unix "
+                "seconds"
             )
         return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
@@ -69,7 +70,9 @@ def _parse_timestamp(text: str) -> datetime | None:
 
 
 @click.group(
-    cls=DefaultCommandGroup, default_command="of", short_help="Who held a key, and how that ended."
+    cls=DefaultCommandGroup,
+    default_command="of",
+    short_help="Show, export or verify the history of locks.",
 )
 def history() -> None:
     """Show, export or verify the lock events that the cluster retains.
@@ -78,15 +81,17 @@ def history() -> None:
       holdfast history KEY --since 2026-11-24T09:00    (or: holdfast history of KEY, for a key named like a command)
       holdfast history export events.jsonl
       holdfast history verify events.jsonl
-    """  # noqa: D301 - click reads the backspace
+    """
 
 
-@history.command("of", short_help="The history of a key.")
+@history.command("of", short_help="Show the history of a key.")
 @click.argument("key")
 @click.option(
-    "--since", type=TimestampType(), help="Not before this time of day (UTC without a zone)."
+    "--since",
+    type=TimestampType(),
+    help="Omit events before this time (UTC unless a zone is given).",
 )
-@click.option("--until", type=TimestampType(), help="Not after this time of day.")
+@click.option("--until", type=TimestampType(), help="Omit events after this time.")
 @endpoints_option
 @json_option
 def show_key_history(
@@ -112,15 +117,15 @@ async def _print_history(
             return
         page = await client.history_page(key, since=since, until=until, limit=1)
         if count == 0:
-            print_notice(f"nothing is known of it since revision {page.first_revision}")
+            print_notice(f"no events of this key are recorded since revision {page.first_revision}")
         for late in () if as_json else page.late_writes:
             print_line(format_late_write(late))
 
 
-@history.command("export", short_help="Everything that is kept, as a file.")
+@history.command("export", short_help="Export all retained events to a file.")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(
-    "--after", type=click.IntRange(0), default=0, help="Leave out what an older file has."
+    "--after", type=click.IntRange(0), default=0, help="Export the events after this revision."
 )
 @endpoints_option
 @json_option
@@ -134,7 +139,7 @@ def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
       0   the file was written
       1   the export failed verification
       69  no node responded, or the transfer was interrupted
-    """  # noqa: D301 - click reads the backspace
+    """
     partial = file.with_name(file.name + ".partial")
     try:
         run_async(_download_history(endpoints, partial, after))
@@ -154,7 +159,7 @@ async def _download_history(endpoints: str, file: Path, after: int) -> None:
                 out.write(piece)
 
 
-@history.command("verify", short_help="Whether an exported file is what the cluster wrote.")
+@history.command("verify", short_help="Verify that an exported file is unmodified.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @json_option
 def verify_export(file: Path, as_json: bool) -> None:
@@ -167,7 +172,7 @@ def verify_export(file: Path, as_json: bool) -> None:
     Exit codes:
       0  the file is intact
       1  verification failed (standard error names the line and the first untrusted revision)
-    """  # noqa: D301 - click reads the backspace
+    """
     _print_verification(file, _verify_or_exit(file, as_json), as_json)
 
 
@@ -187,4 +192,6 @@ def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
 def _print_verification(file: Path, found: Verified, as_json: bool) -> None:
     print_verified(file, dataclasses.asdict(found), as_json=as_json)
     if found.uncovered and not as_json:
-        print_notice(f"the last {found.uncovered} records are in no block yet: no hash covers them")
+        print_notice(
+            f"the last {found.uncovered} records cannot be verified: no hash covers them yet"
+        )

@@ -27,13 +27,13 @@ EXIT_CODE_MAX: Final = 255
     short_help="Run a command while holding a lock.",
     context_settings={"allow_interspersed_args": False},
 )
-@click.option("-n", "--nonblock", is_flag=True, help="Fail at once if the key is held.")
+@click.option("-n", "--nonblock", is_flag=True, help="Fail immediately if the lock is held.")
 @click.option(
     "-w",
     "--wait",
     type=SecondsRange(min=0),
     metavar="SEC",
-    help="Wait at most this long. Without -n and -w: as long as it takes.",
+    help="Maximum time to wait for the lock (default: no limit).",
 )
 @click.option(
     "-E",
@@ -42,26 +42,24 @@ EXIT_CODE_MAX: Final = 255
     default=exit_codes.CONFLICT,
     show_default=True,
     metavar="CODE",
-    help="The exit code when the key is held, or was for all of -w.",
+    help="Exit code to use if the lock is held or -w times out.",
 )
-@click.option(
-    "-q", "--quiet", is_flag=True, help="Print nothing when the key is held; see the exit code."
-)
+@click.option("-q", "--quiet", is_flag=True, help="Print no message if the lock is held.")
 @ttl_option(
-    "How long the lock is kept if this process is killed. It is renewed while the command runs."
+    "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
 )
-@grace_option("When the lock is lost: how long between SIGTERM and SIGKILL for the command.")
+@grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
 @click.option(
-    "--owner", metavar="TEXT", help="How others see the holder (host:process id by default)."
+    "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
 )
 @click.option(
-    "--shared", is_flag=True, help="Share KEY with other --shared holders; exclusive ones wait."
+    "--shared", is_flag=True, help="Take a shared (read) lock instead of an exclusive one."
 )
 @click.option(
     "--holders",
     type=click.IntRange(1, wire.LIMIT_MAX),
     metavar="N",
-    help="At most N holders at once (a semaphore). All must give the same N; there is no fence.",
+    help="Allow up to N holders at once (a semaphore). All must pass the same N; no fencing token is issued.",
 )
 @click.option(
     "--on-unclean",
@@ -72,7 +70,7 @@ EXIT_CODE_MAX: Final = 255
     "--delay",
     type=SecondsRange(0.001, wire.DELAY_MS_MAX / 1000),
     metavar="SEC",
-    help="How long KEY stays closed if this holder dies; implies --on-unclean=delay.",
+    help="How long KEY stays unavailable if this holder dies; implies --on-unclean=delay.",
 )
 @click.option(
     "--unclean-on-error",
@@ -133,11 +131,11 @@ def lock(
       126        COMMAND cannot be executed
       127        COMMAND does not exist
       128+n      signal n cancelled the wait; COMMAND was not run
-    """  # noqa: D301 - click reads the backspace
+    """
     if nonblock and wait is not None:
-        raise click.UsageError("-n and -w exclude each other: -n does not wait at all")
+        raise click.UsageError("-n and -w cannot be combined: -n does not wait")
     if delay is not None and on_unclean not in (None, "delay"):
-        raise click.UsageError("--delay belongs to --on-unclean=delay")
+        raise click.UsageError("--delay can only be used with --on-unclean=delay")
     if on_unclean == "delay" and delay is None:
         raise click.UsageError("--on-unclean=delay needs --delay SEC")
     options = LockKeywords()

@@ -14,7 +14,7 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 from holdfast.reading.escaping import escaped
 
 
-@click.command(short_help="The locks that are held or waited for.")
+@click.command(short_help="List the locks that have holders or waiters.")
 @click.argument("prefix", default="")
 @pagination_options
 @endpoints_option
@@ -39,7 +39,7 @@ def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool
         )
     create_console().print(table)
     if page.next is not None:
-        print_notice(f"there are more: --after {shlex.quote(page.next)}")
+        print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
 
 
 async def _list_locks(

@@ -20,12 +20,12 @@ from holdfast.cli.output import fail, print_json, print_line, print_notice
     "--token",
     type=click.IntRange(1),
     required=True,
-    help="The hold that closed it, as `holdfast show KEY` tells: so that nothing newer is changed.",
+    help="Token of the hold that closed KEY (see `holdfast show KEY`); protects newer holds from being changed.",
 )
 @click.option(
     "--result",
     metavar="TEXT",
-    help="The work was done, with this result. For a key of `once`: the return value as JSON (null for None).",
+    help="Mark the work as done with this result. For a `once` key, give the return value as JSON (null for None).",
 )
 @click.option(
     "--retain",
@@ -68,7 +68,7 @@ def resolve(
       1   nothing to resolve under that token, or the request was rejected
       2   invalid arguments
       69  no node responded
-    """  # noqa: D301 - click reads the backspace
+    """
     if retain is not None and result is None:
         raise click.UsageError("--retain needs --result; omit both to reopen the key")
 
@@ -87,7 +87,7 @@ def resolve(
         print_line(f"{key} is done: requests get the result instead of running the work")
     if not resolved:
         fail(
-            f"{key!r}: nothing is closed under token {token} (any more); `holdfast show` has its present state",
+            f"{key!r}: nothing to resolve under token {token}; check the key's current state with `holdfast show`",
             exit_codes.FAILED,
         )
     if result is not None and not _is_json(result):

@@ -12,7 +12,7 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
 
-@click.command(short_help="Who holds one lock, and who waits for it.")
+@click.command(short_help="Show the holders and waiters of a lock.")
 @click.argument("key")
 @endpoints_option
 @json_option

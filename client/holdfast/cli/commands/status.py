@@ -15,16 +15,16 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
 
 
-@click.command(short_help="How the cluster is: who leads, who answers, who lags.")
-@click.option("--watch", "-w", is_flag=True, help="Look again and again, with rates, until Ctrl-C.")
+@click.command(short_help="Show the leader and the state of each node.")
+@click.option("--watch", "-w", is_flag=True, help="Refresh continuously, with rates, until Ctrl-C.")
 @click.option(
     "--seconds",
     type=SecondsRange(0.1, 3600),
     default=1.0,
     show_default=True,
-    help="Between two looks, with --watch.",
+    help="Refresh interval for --watch.",
 )
-@click.option("--rounds", type=click.IntRange(1), help="Stop after so many looks, with --watch.")
+@click.option("--rounds", type=click.IntRange(1), help="Stop --watch after this many refreshes.")
 @endpoints_option
 @json_option
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
@@ -34,7 +34,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     Exit codes:
       0   at least one node knows a leader
       69  no node responded or there is no leader, so no lock can be granted
-    """  # noqa: D301 - click reads the backspace
+    """
     if watch:
         from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
 
@@ -55,9 +55,9 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     if best is None or best.leader is None:
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
         print_notice(
-            f"no node answered{to_do}"
+            f"no node responded{to_do}"
             if best is None
-            else "no leader: the nodes that answer have not elected one"
+            else "no leader: the reachable nodes have not elected one"
         )
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
 
@@ -99,7 +99,9 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
             name = names.get(url, "-")
             table.add_row(url, name, "unreachable", "-", "-")
             members.pop(name, None)
-    for node in members.values():  # nobody asked them: what the best informed node says of them
+    for (
+        node
+    ) in members.values():  # members that were not polled, as the best informed node sees them
         table.add_row(node.http or "-", node.name, node.state, "-", "-")
     create_console().print(table)
     for view in views.values():

@@ -25,6 +25,6 @@ def step_down(endpoints: str, as_json: bool) -> None:
       0   another node is the leader
       1   the transfer was requested, but no new leader appeared
       69  no node responded, or there is no leader
-    """  # noqa: D301 - click reads the backspace
+    """
     payload = asyncio.run(post_or_exit(endpoints, "step-down", None))
-    print_json(payload) if as_json else click.echo(f"{payload['leader']} leads now")
+    print_json(payload) if as_json else click.echo(f"{payload['leader']} is now the leader")

@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 PROBE_TIMEOUT_SECONDS: Final = 3.0
 
 
-@click.command(short_help="Open the console: who holds what, who waits, what to do.")
+@click.command(short_help="Open the web console in a browser.")
 @click.argument("key", required=False)
-@click.option("--print", "only_print", is_flag=True, help="Print the address and open nothing.")
+@click.option(
+    "--print", "only_print", is_flag=True, help="Print the URL without opening a browser."
+)
 @endpoints_option
 def ui(key: str | None, only_print: bool, endpoints: str) -> None:
     """Print the URL of the web console and open it in a browser, at KEY if given.
@@ -40,14 +42,14 @@ def ui(key: str | None, only_print: bool, endpoints: str) -> None:
       0   the URL was printed
       1   the console is disabled
       69  no node responded
-    """  # noqa: D301 - click reads the backspace
+    """
     addresses = parse_node_urls(endpoints)
     found, errors = run_async(_probe_consoles(addresses))
     if not found:
-        fail(f"no node answered: {errors[0]}", exit_codes.UNREACHABLE)
+        fail(f"no node responded: {errors[0]}", exit_codes.UNREACHABLE)
     statuses = [status for _, status in found]
     if 200 not in statuses:
-        fail("the console is turned off (console in cluster.yml)", exit_codes.FAILED)
+        fail("the web console is turned off; enable `console` in cluster.yml", exit_codes.FAILED)
     url = found[statuses.index(200)][0] + "/ui/"
     if key is not None:
         url += f"#/lock/{quote(key, safe='')}"

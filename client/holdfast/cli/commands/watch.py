@@ -23,13 +23,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-@click.command(short_help="Follow what happens.")
+@click.command(short_help="Stream lock events as they happen.")
 @click.argument("prefix", default="")
-@click.option("--after", type=click.IntRange(0), metavar="REVISION", help="Begin after this one.")
+@click.option(
+    "--after", type=click.IntRange(0), metavar="REVISION", help="Start after this revision."
+)
 @click.option(
     "--restart",
     is_flag=True,
-    help="If events were dropped before they were printed, say so and continue.",
+    help="Warn and continue, instead of exiting, if events were dropped.",
 )
 @endpoints_option
 @json_option
@@ -44,7 +46,7 @@ def watch(prefix: str, after: int | None, restart: bool, endpoints: str, as_json
       1    events were dropped before they were printed (without --restart)
       69   no node responded
       130  interrupted by Ctrl-C
-    """  # noqa: D301 - click reads the backspace
+    """
     run_async(_watch_until_pipe_closes(endpoints, prefix, after, restart, as_json))
 
 
@@ -75,7 +77,7 @@ def _cancel_on_closed_pipe() -> Iterator[None]:
         loop.remove_reader(pipe)
         task.cancel()
 
-    # The end of a pipe that is written to has nothing to read: it becomes readable when the other end is closed.
+    # The write end of a pipe polls as readable only once the read end is closed.
     loop.add_reader(pipe, closed)
     try:
         yield
@@ -103,10 +105,10 @@ async def _print_events(
         connect(endpoints) as client,
         client.watch(prefix, after=after, restart=restart) as events,
     ):
-        print_notice(f"watching, from revision {events.revision} on")
+        print_notice(f"watching for events after revision {events.revision}")
         async for event in events:
             if isinstance(event, holdfast.Restarted):
-                print_notice(f"events were dropped; going on from revision {event.revision}")
+                print_notice(f"events were dropped; resuming from revision {event.revision}")
                 if as_json:
                     print_json({"kind": "restarted", "revision": event.revision})
             elif as_json:

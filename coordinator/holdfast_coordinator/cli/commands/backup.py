@@ -38,7 +38,7 @@ FILE_MODE: Final = 0o600
 @click.group(
     cls=DefaultCommandGroup,
     default_command="create",
-    short_help="Write the state of a running cluster to a file.",
+    short_help="Create or verify a backup of the cluster.",
 )
 def backup() -> None:
     """Back up a running cluster to a file, or verify a backup.
@@ -46,11 +46,11 @@ def backup() -> None:
     \b
       holdfast backup FILE           (or: holdfast backup create FILE, for a file named like a command)
       holdfast backup verify FILE
-      holdfast restore FILE          begins a cluster from it
-    """  # noqa: D301 - click reads the backspace
+      holdfast restore FILE          restores a cluster from the backup
+    """
 
 
-@backup.command("create", short_help="Write a backup, and check it.")
+@backup.command("create", short_help="Write and verify a backup.")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @endpoints_option
 @json_option
@@ -65,7 +65,7 @@ def create(file: Path, endpoints: str, as_json: bool) -> None:
       0   the backup was written and verified
       1   the request was rejected, or verification failed
       69  no node responded, there is no leader, or the transfer was interrupted
-    """  # noqa: D301 - click reads the backspace
+    """
     partial = file.with_name(file.name + ".partial")
     try:
         with open(partial, "wb", opener=_open_owner_only) as out:
@@ -82,7 +82,7 @@ def create(file: Path, endpoints: str, as_json: bool) -> None:
     print_verified(file, found, as_json=as_json)
 
 
-@backup.command("verify", short_help="Whether a backup can be restored.")
+@backup.command("verify", short_help="Verify that a backup can be restored.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @json_option
 def verify(file: Path, as_json: bool) -> None:
@@ -92,7 +92,7 @@ def verify(file: Path, as_json: bool) -> None:
     Exit codes:
       0  the backup can be restored
       1  the backup is unusable (see standard error)
-    """  # noqa: D301 - click reads the backspace
+    """
     print_verified(file, _inspect_backup(file), as_json=as_json)
 
 
@@ -108,7 +108,7 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
     """Write the backup from the first node that sends one to `out`, or exit with the last error."""
     import aiohttp
 
-    message, exit_code = "no node of the cluster answered", exit_codes.UNREACHABLE
+    message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
     timeout = aiohttp.ClientTimeout(
         total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
     )
@@ -122,7 +122,9 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
                             out.write(piece)
                         return
                     problem = await response.json(content_type=None)
-                    message = str(problem.get("detail", f"{endpoint} answered {response.status}"))
+                    message = str(
+                        problem.get("detail", f"{endpoint} returned HTTP {response.status}")
+                    )
                     exit_code = exit_code_for_error(problem.get("code"))
             except (aiohttp.ClientError, TimeoutError, ValueError) as error:
                 out.seek(0)

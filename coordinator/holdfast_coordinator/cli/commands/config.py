@@ -21,12 +21,12 @@ from holdfast_coordinator.cli.config_loading import (
 from holdfast_coordinator.cli.local_nodes import list_local_nodes
 
 
-@click.group(short_help="Write a configuration, or look at one.")
+@click.group(short_help="Create or validate a cluster configuration.")
 def config() -> None:
     """Create or validate a cluster configuration without starting any node."""
 
 
-@config.command("init", short_help="Write a cluster.yml to begin with.")
+@config.command("init", short_help="Create a cluster.yml for three local nodes.")
 @click.argument(
     "file",
     default=CONFIG_FILE_NAME,
@@ -43,24 +43,24 @@ def init(file: Path) -> None:
     Exit codes:
       0  the file was written
       1  the file already exists or cannot be written
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator.config import default_file
 
     try:
         default_file.write(file)
     except FileExistsError:
-        fail(f"{file} is there already, and was left as it is", exit_codes.FAILED)
+        fail(f"{file} already exists and was not overwritten", exit_codes.FAILED)
     except OSError as error:
         fail(f"{file} cannot be written: {error.strerror}", exit_codes.FAILED)
     option = "" if file == Path(CONFIG_FILE_NAME) else f" --config {shlex.quote(str(file))}"
-    click.echo(f"{file} is written: three nodes on this machine. Start them: holdfast up{option}")
+    click.echo(
+        f"wrote {file} for three nodes on this machine. Start them with: holdfast up{option}"
+    )
 
 
-@config.command(
-    "check", short_help="Say whether cluster.yml is right, and if not, where it is wrong."
-)
+@config.command("check", short_help="Validate a configuration file.")
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-@config_option("The same; FILE comes first. Without both, cluster.yml.")
+@config_option("The file to validate if FILE is omitted (default: cluster.yml).")
 @json_option
 @handle_server_errors()
 def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
@@ -72,7 +72,7 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     Exit codes:
       0  the configuration is valid
       2  the file is invalid or missing
-    """  # noqa: D301 - click reads the backspace
+    """
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
     warnings = [*loaded.warnings, *loaded.check_certificates_here()]
@@ -89,7 +89,7 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
         print_json({**payload, "warnings": warnings})
         return
     click.echo(
-        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, {_format_fault_tolerance(loaded.survives)}"
+        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, " f"{_format_fault_tolerance(loaded.survives)}"
     )
     for node in nodes:
         addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)

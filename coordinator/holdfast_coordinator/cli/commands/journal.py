@@ -21,12 +21,12 @@ def _directory_argument(command: CommandFunction) -> CommandFunction:
     )(command)
 
 
-@click.group(short_help="Look at a node's journal.")
+@click.group(short_help="Inspect a node's Raft log on disk.")
 def journal() -> None:
     """Inspect a node's journal (its Raft log on disk) without modifying it."""
 
 
-@journal.command("verify", short_help="Check a journal as a start would, and say what it holds.")
+@journal.command("verify", short_help="Verify and summarize a journal.")
 @_directory_argument
 @json_option
 @handle_server_errors()
@@ -37,7 +37,7 @@ def verify(directory: Path, as_json: bool) -> None:
     Exit codes:
       0  the journal is usable
       1  a node would not start (standard error gives the file, the offset and the remedy)
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator import journal_tool
 
     with fail_on(journal_tool.CorruptJournalError):
@@ -61,7 +61,7 @@ def dump(directory: Path, first: int | None, last: int | None, as_json: bool) ->
     Exit codes:
       0  the entries were printed
       1  the journal is corrupt (see standard error)
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator import journal_tool
 
     with fail_on(journal_tool.CorruptJournalError):

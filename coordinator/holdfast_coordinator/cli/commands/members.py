@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-@click.group(invoke_without_command=True, short_help="Who belongs to the cluster; add, remove.")
+@click.group(invoke_without_command=True, short_help="List, add or remove cluster members.")
 @endpoints_option
 @json_option
 @click.pass_context
@@ -56,30 +56,32 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
     Exit codes:
       0   the members were listed
       69  no node responded, or there is no leader
-    """  # noqa: D301 - click reads the backspace
+    """
     if context.invoked_subcommand is not None:
         return
     view = asyncio.run(_fetch_view_or_exit(endpoints))
     if view is None:
-        fail(f"{NO_LEADER_MESSAGE}; `holdfast status` tells of each", exit_codes.UNREACHABLE)
+        fail(
+            f"{NO_LEADER_MESSAGE}; run `holdfast status` to check each node", exit_codes.UNREACHABLE
+        )
     if as_json:
         print_json(view)
     else:
         _print_members(view)
 
 
-@members.command("add", short_help="Add a node, which runs with an empty data directory.")
+@members.command("add", short_help="Add a running node that has an empty data directory.")
 @click.argument("node")
-@click.option("--raft", metavar="HOST:PORT", help="Where the other nodes reach it.")
-@click.option("--http", metavar="URL", help="Where callers reach it.")
-@config_option("Read both addresses from this file. Without it, cluster.yml.")
+@click.option("--raft", metavar="HOST:PORT", help="The node's address for Raft traffic.")
+@click.option("--http", metavar="URL", help="The node's URL for clients.")
+@config_option("Read omitted addresses from this file (default: cluster.yml).")
 @click.option(
     "--wait",
     "wait_seconds",
     type=SecondsRange(0),
     default=600.0,
     show_default=True,
-    help="How many seconds NODE gets to catch up; 0: do not wait for its vote.",
+    help="Time to wait for NODE to become a voter; 0 returns immediately.",
 )
 @endpoints_option
 @json_option
@@ -103,7 +105,7 @@ def add(
       1   the request was rejected, or NODE is still catching up after --wait
       2   invalid arguments
       69  no node responded, or there is no leader
-    """  # noqa: D301 - click reads the backspace
+    """
     if raft is None or http is None:
         config = load_config(resolve_config_path(config_path))
         addresses = plan_replacement(config, node, frozenset()).addresses[node]
@@ -111,19 +113,22 @@ def add(
     asyncio.run(post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http}))
     votes = False
     if wait_seconds:
-        print_notice(f"{node} belongs to the cluster, and catches up")
+        print_notice(f"{node} has joined the cluster and is catching up")
         votes = asyncio.run(_wait_until_voter(endpoints, node, wait_seconds))
     if as_json:
         print_json({"added": node, "votes": votes})
     else:
-        click.echo(f"{node} votes" if votes else f"{node} belongs to the cluster, and learns")
+        click.echo(
+            f"{node} is now a voter" if votes else f"{node} has joined the cluster as a learner"
+        )
     if wait_seconds and not votes:
         fail(
-            f"{node} does not vote yet; it goes on to catch up: holdfast members", exit_codes.FAILED
+            f"{node} is not a voter yet and is still catching up; check its progress with: holdfast members",
+            exit_codes.FAILED,
         )
 
 
-@members.command("remove", short_help="Remove a node, which may be gone already.")
+@members.command("remove", short_help="Remove a node, whether it is running or not.")
 @click.argument("node")
 @endpoints_option
 @json_option
@@ -138,15 +143,13 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
       0   NODE was removed
       1   the request was rejected (see standard error)
       69  no node responded, or there is no leader
-    """  # noqa: D301 - click reads the backspace
+    """
     payload = asyncio.run(post_or_exit(endpoints, "members/remove", {"node": node}))
-    print_json(payload) if as_json else click.echo(
-        f"{node} does not belong to the cluster any more"
-    )
+    print_json(payload) if as_json else click.echo(f"{node} was removed from the cluster")
 
 
-@members.command("apply", short_help="Make the members those of a cluster.yml.")
-@config_option("The file that says which nodes are to belong. Without it, cluster.yml.")
+@members.command("apply", short_help="Change the membership to match cluster.yml.")
+@config_option("The file that lists the desired members (default: cluster.yml).")
 @click.option(
     "--remove", "removes", is_flag=True, help="Also remove members that FILE does not name."
 )
@@ -156,7 +159,7 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
     type=SecondsRange(0),
     default=1800.0,
     show_default=True,
-    help="How many seconds all steps may take together.",
+    help="Timeout for the whole membership change.",
 )
 @endpoints_option
 @json_option
@@ -179,7 +182,7 @@ def apply(
       0  every node in the file is a voter
       1  the change is incomplete (see standard error, and run the command again to resume)
       2  invalid arguments or configuration
-    """  # noqa: D301 - click reads the backspace
+    """
     config = load_config(resolve_config_path(config_path))
     wanted = addresses_by_node(config)
     if context.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
@@ -195,9 +198,11 @@ def apply(
     if as_json:
         print_json({"members": [*wanted, *surplus]})
         return
-    click.echo(f"{', '.join(wanted)} belong to the cluster, and vote")
+    click.echo(f"{', '.join(wanted)} are voting members of the cluster")
     if surplus:
-        click.echo(f"{', '.join(surplus)} also belong to it; --remove removes them")
+        click.echo(
+            f"members not listed in the file: {', '.join(surplus)}; pass --remove to remove them"
+        )
 
 
 async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
@@ -227,7 +232,7 @@ def _print_members(view: dict[str, Any]) -> None:
     for member in view["nodes"]:
         match = member["match_index"]
         lacks = "-" if match is None else str(last - match)
-        # A node of an earlier version does not say it: there all vote.
+        # Older nodes omit the field; they have no learners.
         vote = "votes" if member.get("votes", True) else "learns"
         texts = (member["state"], vote, lacks, member["raft"], member["http"])
         table.add_row(member["name"], *texts)

@@ -21,13 +21,13 @@ from holdfast_coordinator.cli.replacement import (
 )
 
 
-@click.command("replace-node", short_help="Admit a node that has lost its disk, or its machine.")
+@click.command("replace-node", short_help="Readmit a node that lost its disk or machine.")
 @click.argument("node")
 @click.option(
     "--config",
     "config_path",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="NODE comes back at another address: the new cluster.yml, which every machine has been given.",
+    help="The updated cluster.yml, already copied to every machine, if NODE moves to a new address.",
 )
 @click.option(
     "--without",
@@ -41,7 +41,7 @@ from holdfast_coordinator.cli.replacement import (
     type=SecondsRange(0),
     default=60.0,
     show_default=True,
-    help="With --config: how many seconds NODE gets to start, and to catch up.",
+    help="With --config: time to wait for NODE to start and catch up.",
 )
 @endpoints_option
 @json_option
@@ -70,13 +70,13 @@ def replace_node(
       1   nothing to admit, no quorum, or the next step is unsafe
       2   no such node
       69  no node responded, or there is no leader
-    """  # noqa: D301 - click reads the backspace
+    """
     if config_path is not None:
         _replace_machine(node, config_path, frozenset(without), wait_seconds, as_json)
         return
     payload = asyncio.run(post_or_exit(endpoints, "replace-node", {"node": node}))
     print_json(payload) if as_json else click.echo(
-        f"{node} is admitted; it catches up and becomes a voter by itself"
+        f"{node} is admitted and will become a voter once it has caught up"
     )
 
 

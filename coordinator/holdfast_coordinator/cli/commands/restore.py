@@ -19,34 +19,34 @@ from holdfast_coordinator.cli.config_loading import (
 )
 
 
-@click.command(short_help="Begin a cluster from a backup, with all nodes stopped.")
+@click.command(short_help="Restore a stopped cluster from a backup.")
 @click.argument(
     "file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
 )
 @click.option(
     "--without-backup",
     is_flag=True,
-    help="There is no FILE: begin with no locks at all, and with tokens above all that were ever granted.",
+    help="Restore without FILE: start with no locks, and with tokens above all that were ever granted.",
 )
 @click.option(
     "--holds",
     type=click.Choice(("keep", "drop")),
-    help="With FILE. keep: who held a lock holds it, with its whole lease before it. drop: every session ends as expired.",
+    help="Required with FILE. keep: holders keep their locks, with a fresh lease. drop: every session expires.",
 )
 @config_option(
-    "The file that describes the new cluster; its `incarnation` must be above that of the backup. Without it, cluster.yml."
+    "Configuration of the new cluster (default: cluster.yml); its `incarnation` must exceed the backup's."
 )
 @click.option(
     "--node",
     "nodes",
     multiple=True,
     metavar="NAME",
-    help="A node of this machine; may be repeated. Without it, all nodes of the file.",
+    help="Restore only this node (default: all configured nodes); may be repeated.",
 )
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write to DIRECTORY/<name> instead of below the data_dir of the file.",
+    help="Write to DIRECTORY/<name> instead of the configured data_dir.",
 )
 @json_option
 @handle_server_errors()
@@ -73,21 +73,21 @@ def restore(
       0  the directories were written
       1  not restored: a directory is not empty or in use, a node is running, FILE is corrupt, or the incarnation is too low
       2  invalid configuration
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator import backups
 
     if (file is None) != without_backup:
-        raise click.UsageError("name a FILE, or say --without-backup")
+        raise click.UsageError("pass either a backup FILE or --without-backup")
     if file is not None and holds is None:
         raise click.UsageError(
-            "say what becomes of the holds in FILE: --holds keep or --holds drop"
+            "choose what happens to the locks held in FILE: --holds keep or --holds drop"
         )
     path = resolve_config_path(config_path)
     config = load_config(path)
     if listening := backups.find_listening_addresses(config):
         fail(
-            f"a process answers at {', '.join(listening)}: stop every node of the cluster first, and start none before the "
-            "restore is done on every machine",
+            f"a process is listening at {', '.join(listening)}: stop every node of the cluster first, and keep them "
+            "stopped until every machine is restored",
             exit_codes.FAILED,
         )
     with fail_on(backups.BackupError):
@@ -104,4 +104,6 @@ def restore(
     print_fields(done)
     for name, where in directories.items():
         click.echo(f"  {name}: {where}")
-    print_notice("do the same on every other machine, compare the sha256, then start all nodes")
+    print_notice(
+        "run the same restore on every other machine, compare the sha256, then start all nodes"
+    )

@@ -16,26 +16,29 @@ from holdfast_coordinator.cli.config_loading import (
 from holdfast_coordinator.cli.processes import exit_with_parent
 
 
-@click.command(short_help="Run one node in the foreground (what a service manager starts).")
+@click.command(short_help="Run one node in the foreground.")
 @click.option(
-    "--node", required=True, metavar="NAME", help="Its name in the configuration, such as n1."
+    "--node",
+    required=True,
+    metavar="NAME",
+    help="The node's name in the configuration, such as n1.",
 )
-@config_option("The file that describes the cluster. Without it, cluster.yml.")
+@config_option("The cluster configuration (default: cluster.yml).")
 @click.option(
     "--bootstrap",
     is_flag=True,
-    help="Found a new cluster: once, on all its nodes. Without it a new data directory waits for "
-    "`holdfast replace-node`. Of no effect on a directory that is in use.",
+    help="Create a new cluster; pass this to every node on its first start. Otherwise a node with a new data "
+    "directory waits for `holdfast replace-node`. Ignored if the directory is already initialized.",
 )
 @click.option(
     "--log-format",
     type=click.Choice(["auto", "json", "console"]),
     envvar="HOLDFAST_LOG_FORMAT",
     show_envvar=True,
-    help="Lines of JSON, or for people; auto: console on a terminal, else JSON. Without it, what the configuration says.",
+    help="Log format (default: as configured); auto means console on a terminal and JSON elsewhere.",
 )
 @click.option(
-    "--supervised-by", type=int, hidden=True, help="End when this process, the parent, dies."
+    "--supervised-by", type=int, hidden=True, help="Exit when the parent process with this ID dies."
 )
 def serve(
     node: str,
@@ -51,7 +54,7 @@ def serve(
       0  stopped by a signal
       1  stopped by a fatal error, such as a failing disk
       2  could not start because of its configuration, address or data directory
-    """  # noqa: D301 - click reads the backspace
+    """
     if supervised_by is not None:
         exit_with_parent(supervised_by)
     path = resolve_config_path(config_path)

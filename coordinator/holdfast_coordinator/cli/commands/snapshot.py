@@ -12,12 +12,12 @@ from holdfast.cli.output import fail, print_verified
 from holdfast_coordinator.cli.config_loading import handle_server_errors
 
 
-@click.group(short_help="Look at a node's snapshot files.")
+@click.group(short_help="Inspect a node's snapshot files.")
 def snapshot() -> None:
     """Inspect a node's snapshot files offline."""
 
 
-@snapshot.command("inspect", short_help="Check a snapshot file and say what it holds.")
+@snapshot.command("inspect", short_help="Verify and summarize a snapshot file.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @json_option
 @handle_server_errors()
@@ -28,7 +28,7 @@ def inspect(file: Path, as_json: bool) -> None:
     Exit codes:
       0  the snapshot is intact
       1  the file is corrupt or has an unsupported format (see standard error)
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator.node import compaction
 
     try:

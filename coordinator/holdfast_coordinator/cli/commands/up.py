@@ -48,10 +48,13 @@ DATA_FOLDER: Final = Path("data")
 
 
 @click.command(short_help="Start a cluster on this machine.")
-@config_option("The file that describes the cluster. Without it, cluster.yml.")
+@config_option("The cluster configuration (default: cluster.yml).")
 @click.option("--no-restart", is_flag=True, help="Do not restart a node that dies.")
 @click.option(
-    "--logs", "show_logs", is_flag=True, help="Show here what the nodes log, instead of in files."
+    "--logs",
+    "show_logs",
+    is_flag=True,
+    help="Print the nodes' logs instead of writing them to files.",
 )
 @json_option
 @handle_server_errors()
@@ -70,7 +73,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
       0  stopped by a signal
       1  a port is in use, or all nodes died (with --no-restart)
       2  invalid configuration, or a node failed to start
-    """  # noqa: D301 - click reads the backspace
+    """
     from holdfast_coordinator import bootstrap_check
 
     path = _find_or_create_config(config_path)
@@ -123,7 +126,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
         return here if here.exists() else default_file.kept_with_data(DATA_FOLDER)
     except OSError as error:
         fail(
-            f"{DATA_FOLDER}: {error.strerror}; holdfast up keeps its data there, so start it where you may write",
+            f"{DATA_FOLDER}: {error.strerror}; holdfast up keeps its data there, so run it in a writable directory",
             exit_codes.FAILED,
         )
 
@@ -183,6 +186,7 @@ class EventPrinter:
         self._pids: dict[str, int] = {}
 
     def __call__(self, event: SupervisorEvent) -> None:
+        """Print a supervisor event unless it needs no output."""
         line = self.format_event(event)
         if line:
             click.echo(line)
