@@ -152,7 +152,7 @@ def test_an_election_is_waited_for(node: Node) -> None:
 
     node.on_call = elect
     done = CliRunner().invoke(command, ["step-down", "--endpoints", node.address])
-    assert (done.exit_code, done.stdout) == (0, "n2 leads now\n"), done.output
+    assert (done.exit_code, done.stdout) == (0, "n2 is now the leader\n"), done.output
     assert len(node.paths) == 3
 
 

@@ -220,11 +220,11 @@ def test_a_key_is_shown_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_looking_at_a_cluster_that_is_away_is_69(monkeypatch: pytest.MonkeyPatch) -> None:
     """With the reason on standard error and nothing on standard output."""
-    with_client(monkeypatch, read_lock=holdfast.Unreachable("no node answered"))
+    with_client(monkeypatch, read_lock=holdfast.Unreachable("no node responded"))
     result = invoke("show", "k")
     assert result.exit_code == 69
     assert result.stdout == ""
-    assert "no node answered" in result.stderr
+    assert "no node responded" in result.stderr
 
 
 def test_endpoints_that_are_no_urls_are_exit_code_2() -> None:

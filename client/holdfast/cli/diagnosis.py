@@ -344,7 +344,7 @@ def _check_done_records(poll: Round) -> list[Finding]:
         return [Finding("done records", "ok", _node_names(poll), seen)]
     seen = f"stored results and attempts use {' and '.join(high)}; "
     seen += "at the limit, once() is refused before its work and complete() after it"
-    advice = "retain results for less time, store smaller ones, or raise the limit with a restore (docs/operations/backup-and-restore.md)"
+    advice = "shorten retention, store smaller results, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
     return [Finding("done records", "warning", (), seen, advice)]
 
 

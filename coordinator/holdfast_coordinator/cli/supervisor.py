@@ -35,7 +35,9 @@ class ChildProcess(Protocol):
     """A running node process."""
 
     @property
-    def pid(self) -> int: ...
+    def pid(self) -> int:
+        """The node's process ID."""
+        ...
 
     async def wait(self) -> int:
         """Wait for the process to exit and return its status (negative for a signal).
@@ -90,7 +92,6 @@ class SupervisorEvent:
     ]
     node: str | None = None
     pid: int | None = None
-    """The node's process ID."""
     how: str | None = None
     after_seconds: float | None = None
     nodes: tuple[str, ...] | None = None

@@ -120,7 +120,7 @@ def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
 @pytest.mark.parametrize(
     ("changed", "check", "severity", "words"),
     [
-        ({"leader": None}, "leader", "bad", "knows no leader, although others do"),
+        ({"leader": None}, "leader", "bad", "knows no leader, although other nodes do"),
         ({"leader": "n2"}, "leader", "warning", "different leaders: n1, n2"),
         ({"ready": False, "lag_ms": 4_000}, "lag", "bad", "4000 ms"),
         ({"ready": False, "lag_ms": None}, "lag", "bad", "has not caught up"),
@@ -128,7 +128,7 @@ def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
         ({"cluster": "other"}, "cluster", "bad", "other, test"),
         ({"syncs__p99_us": 30_000}, "disk", "warning", "30.0 ms"),
         ({"syncs__p99_us": 300_000}, "disk", "bad", "300.0 ms"),
-        ({"syncs__count": 0}, "disk", "warning", "has not synced"),
+        ({"syncs__count": 0}, "disk", "warning", "no fsync has been measured"),
         ({"storage__free_bytes": 1 << 30}, "disk space", "warning", "1.00 GiB"),
         ({"storage__free_bytes": 1 << 20}, "disk space", "bad", "0.00 GiB"),
         ({"settings": {"limits": "bb", "timing": "100 ms"}}, "settings", "bad", "n1, n3: aa; n2: bb"),
@@ -168,7 +168,7 @@ def test_a_majority_at_risk_is_found_from_whoever_answers() -> None:
         n1={"peers": [{**peer, "connected": False} for peer in raw("n1")["peers"]]},
     )
     found = {each.check: each for each in wrong(alone)}
-    assert "2 are needed: nothing is granted" in found["majority"].seen
+    assert "a quorum needs 2: locks cannot be granted" in found["majority"].seen
     assert not has_quorum(alone)
     unseen = look(without=("n3",))
     assert [each.check for each in wrong(unseen)] == ["answers"]
@@ -220,7 +220,7 @@ def test_a_node_that_was_removed_is_named_and_nothing_else_is_blamed() -> None:
     assert "holdfast members add n3" in found[0].advice
     assert has_quorum(now)
     answers = next(each for each in diagnose(now, now, now_ms=NOW_MS) if each.check == "answers")
-    assert "leaves out n4" in answers.seen
+    assert "omits n4" in answers.seen
 
 
 def test_two_nodes_that_answer_and_are_not_connected_are_found() -> None:
@@ -237,7 +237,7 @@ def test_a_level_that_could_rise_says_who_holds_it() -> None:
     assert (found.check, found.severity, found.nodes) == ("format level", "warning", ("n2",))
     away = {each.check: each for each in wrong(look(without=("n3",), n1=low, n2=low))}
     assert away["format level"].nodes == ("n3",)
-    assert "could be of level 2" in away["format level"].seen
+    assert "support level 2" in away["format level"].seen
 
 
 @pytest.mark.parametrize("rate", [0.9, 0.97, 0.995, 1.0, 1.0004, 1.006, 1.02, 1.5])
@@ -268,7 +268,7 @@ def test_clocks_that_cannot_be_compared_are_not_called_good() -> None:
     ]
     (found,) = wrong(*slow_way)
     assert (found.check, found.severity) == ("clocks", "warning")
-    assert "says little" in found.seen
+    assert "inconclusive" in found.seen
     restarted = diagnose(look(0.0), look(3.0, n2={"boot": 2}), now_ms=NOW_MS)
     clocks = next(each for each in restarted if each.check == "clocks")
     assert "n2" not in clocks.nodes
@@ -277,9 +277,9 @@ def test_clocks_that_cannot_be_compared_are_not_called_good() -> None:
 @pytest.mark.parametrize(
     ("days", "severity", "words"),
     [
-        (-1, "bad", "has ended"),
-        (3, "bad", "ends in 3.0 days"),
-        (20, "warning", "ends in 20.0 days"),
+        (-1, "bad", "has expired"),
+        (3, "bad", "expires in 3.0 days"),
+        (20, "warning", "expires in 20.0 days"),
     ],
 )
 def test_a_certificate_near_its_end_is_found(days: int, severity: str, words: str) -> None:
@@ -343,9 +343,9 @@ def test_doctor_tells_what_to_do_and_ends_with_1(monkeypatch: pytest.MonkeyPatch
     result = invoke(monkeypatch, [look(0.0, **full), look(3.0, **full)], "doctor")
     assert result.exit_code == 1
     first, advice, *others = result.output.splitlines()
-    assert first.startswith("BAD     disk space: n2: 0.00 GiB")
-    assert "-> make room" in advice
-    assert "ok      leader: n1 leads" in others
+    assert first.startswith("BAD     disk space: n2: only 0.00 GiB")
+    assert "-> free up disk space" in advice
+    assert "ok      leader: n1 is the leader" in others
 
 
 def test_doctor_of_a_cluster_that_is_well_ends_with_0(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -366,7 +366,7 @@ def test_doctor_of_nobody_ends_with_69(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_doctor_measures_a_disk_of_this_machine(tmp_path: Path) -> None:
     found = doctor.measure_disk(tmp_path)
     assert found.check == "disk here"
-    assert "a sync takes" in found.seen
+    assert "fsync takes" in found.seen
     assert list(tmp_path.iterdir()) == []
     assert doctor.measure_disk(tmp_path / "missing").severity == "bad"
 
@@ -400,7 +400,7 @@ def test_watch_goes_on_while_no_node_answers_and_ends_with_69(
         assert json.loads(lines[0])["leader"] == "n1"
         assert json.loads(lines[2])["leader"] is None
     else:
-        assert lines[2] == "no node answers; http://n1 unreachable"
+        assert lines[2] == "no node responds; http://n1 unreachable"
 
 
 def test_watch_draws_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -427,7 +427,7 @@ def test_a_store_has_no_nodes_to_look_at() -> None:
 @pytest.mark.parametrize(
     ("error", "advice", "word"),
     [
-        (holdfast.Unreachable("refused"), "start it", "unreachable"),
+        (holdfast.Unreachable("refused"), "start the node", "unreachable"),
         (holdfast.NotAllowed("forbidden: no", code="forbidden", status=403), "credential", "forbidden"),
         (holdfast.Refused("not_found: no such path", code="not_found"), "upgrade it", "not_found"),
     ],

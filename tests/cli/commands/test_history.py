@@ -48,5 +48,5 @@ def test_a_time_is_what_its_writer_means(written: str, meant: datetime) -> None:
     ],
 )
 def test_what_could_mean_several_times_is_refused(written: str) -> None:
-    with pytest.raises(click.BadParameter, match="is no time: 2026-11-24"):
+    with pytest.raises(click.BadParameter, match="is not a valid time; use 2026-11-24"):
         TimestampType().convert(written, None, None)

@@ -181,7 +181,7 @@ def test_the_example_for_cron_says_nothing_where_the_key_is_held(client: FakeCli
 @pytest.mark.parametrize(
     ("error", "exit_code"),
     [
-        (holdfast.Unreachable("no node answered"), 69),
+        (holdfast.Unreachable("no node responded"), 69),
         (holdfast.UnknownOutcome("no node could tell"), 69),
         (holdfast.SessionLost("gone"), 75),
         (holdfast.BadRequest("key: too long", field="key"), 2),
@@ -212,7 +212,7 @@ def test_a_release_that_nobody_heard_does_not_change_how_the_command_ended(
     client: FakeClient,
 ) -> None:
     """The work is done; the lock ends with its lease."""
-    client.release_error = holdfast.Unreachable("no node answered")
+    client.release_error = holdfast.Unreachable("no node responded")
     assert holdfast_lock("k", "--", "true").exit_code == 0
 
 

@@ -270,8 +270,8 @@ def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -
     file = tmp_path / "trail.jsonl"
     file.write_bytes(trail_file())
     result = run("history", "verify", str(file))
-    assert (result.exit_code, "is whole" in result.stdout) == (0, True)
-    assert "last 3 records are in no block yet" in result.stderr
+    assert (result.exit_code, "is intact" in result.stdout) == (0, True)
+    assert "last 3 records cannot be verified" in result.stderr
     assert json.loads(run("history", "verify", str(file), "--json").stdout)["blocks"] == 2
     lines = file.read_bytes().splitlines(keepends=True)
     number = 2 + TRAIL_BLOCK_RECORDS + 1
@@ -298,7 +298,7 @@ def test_force_carries_the_floor_to_a_ledger(client: FakeClient, tmp_path: Path)
         ledger.raise_floor("k", 9)
     with Ledger(url) as ledger:
         ledger.raise_floor("k", 11)
-    assert "newer holder already" in run(*words, "--ledger", url).stdout
+    assert "newer holder and already" in run(*words, "--ledger", url).stdout
     # A ledger that cannot be told: the hold has ended, the floor can be had again, and the exit code says that it is not over.
     failed = run(*words, "--ledger", "sqlite:////no/such/folder/ledger.db")
     assert failed.exit_code == 1
@@ -359,7 +359,7 @@ def test_watch_prints_a_line_for_each_event_until_it_is_ended(client: FakeClient
     result = run("watch", "k", "--after", "2", "--restart")
     assert result.exit_code == 130
     assert "ended  token 7" in result.stdout
-    assert "going on from revision 9" in result.stderr
+    assert "resuming from revision 9" in result.stderr
     assert client.asked == {"prefix": "k", "after": 2, "restart": True}
     lines = run("watch", "--json").stdout.splitlines()
     assert [json.loads(line)["kind"] for line in lines] == ["ended", "restarted"]

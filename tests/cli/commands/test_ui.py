@@ -75,7 +75,7 @@ def test_why_there_is_nothing_to_open(opened: list[str]) -> None:
     nobody = invoke("--endpoints", f"http://127.0.0.1:{port}")
     assert (nobody.exit_code, "`holdfast up` starts a cluster" in nobody.stderr) == (69, True)
     store = invoke("--endpoints", "sqlite:///locks.db")
-    assert (store.exit_code, "a store has none" in store.stderr) == (2, True)
+    assert (store.exit_code, "not the URL of a store" in store.stderr) == (2, True)
     assert opened == []
 
 

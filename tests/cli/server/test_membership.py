@@ -73,9 +73,9 @@ async def test_missing_nodes_are_added_one_after_the_other() -> None:
     assert all(each.votes for each in nodes.members.values())
     assert nodes.said == [
         "n4 is added",
-        "n4 belongs to the cluster, and catches up",
+        "n4 has joined the cluster and is catching up",
         "n5 is added",
-        "n5 belongs to the cluster, and catches up",
+        "n5 has joined the cluster and is catching up",
     ]
 
 
@@ -120,7 +120,7 @@ async def test_it_ends_when_time_is_over() -> None:
     nodes = Nodes(refusals=["without n3 the cluster could decide nothing"] * 99)
     with pytest.raises(
         MembershipChangeError,
-        match=r"time is over: n3 is not removed yet: without n3 .* Run it again",
+        match=r"timed out: n3 is not removed yet: without n3 .* Run the command again",
     ):
         await nodes.become("n1", "n2", removes=True)
 
@@ -128,9 +128,14 @@ async def test_it_ends_when_time_is_over() -> None:
 @pytest.mark.parametrize(
     ("cluster", "name", "where", "said"),
     [
-        ("other", "n3", "n3", "the nodes are of cluster c, and the file of other"),
+        (
+            "other",
+            "n3",
+            "n3",
+            "the nodes belong to cluster c, but the file describes cluster other",
+        ),
         ("c", "n3", "n9", "holdfast replace-node n3"),
-        ("c", "n4", "n3", "the file has n4 where n3 is"),
+        ("c", "n4", "n3", "the file gives n4 the address of member n3"),
     ],
 )
 async def test_what_no_waiting_mends_is_told_at_once(

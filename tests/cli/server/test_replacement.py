@@ -113,13 +113,15 @@ async def test_one_node_after_another_then_the_admission() -> None:
     cluster = started(Cluster())
     said = await cluster.replace()
     assert cluster.done == STEPS
-    assert said[-1] == "n3 has caught up, and counts again"
+    assert said[-1] == "n3 has caught up and counts towards the quorum again"
 
 
 async def test_asking_again_does_nothing_again() -> None:
     cluster = started(Cluster())
     await cluster.replace()
-    assert await cluster.replace() == ["n3 is back already; there is nothing to do"]
+    assert await cluster.replace() == [
+        "n3 has already rejoined the cluster; there is nothing to do"
+    ]
     assert cluster.done == STEPS
 
 
@@ -168,15 +170,15 @@ async def test_a_node_that_was_moved_with_its_directory_is_not_admitted_anew() -
     cluster.on_wait = connect
     said = await cluster.replace()
     assert cluster.done == STEPS[:2]
-    assert said[-1] == "n3 has caught up, and counts again"
+    assert said[-1] == "n3 has caught up and counts towards the quorum again"
 
 
 async def test_another_node_that_is_down_is_refused() -> None:
     """With one more gone, nobody would be left if anything went wrong; and of three it is no majority."""
     cluster = started(Cluster())
     cluster.down.add("n2")
-    await cluster.refuses("n2 does not answer at http://n2:7601; bring it back first")
-    await cluster.refuses("1 of 3 nodes are left .* no majority", without=frozenset({"n2"}))
+    await cluster.refuses("n2 does not respond at http://n2:7601; restart it first")
+    await cluster.refuses("1 of 3 nodes remain .* not a quorum", without=frozenset({"n2"}))
 
 
 async def test_of_five_nodes_two_may_be_lost_if_the_operator_says_so() -> None:
@@ -187,36 +189,38 @@ async def test_of_five_nodes_two_may_be_lost_if_the_operator_says_so() -> None:
     await cluster.replace(without=frozenset({"n4"}))
     assert cluster.done == ["reload n1", "reload n2", "reload n5", "admit by n1"]
     two_more = started(Cluster(names=("n1", "n2", "n3", "n4", "n5")))
-    await two_more.refuses("no majority", without=frozenset({"n4", "n5"}))
+    await two_more.refuses("not a quorum", without=frozenset({"n4", "n5"}))
 
 
 async def test_a_cluster_of_one_or_two_has_no_majority_without_the_node() -> None:
-    await started(Cluster(names=("n2", "n3"))).refuses("no majority")
-    await started(Cluster(names=("n3",))).refuses("no majority")
+    await started(Cluster(names=("n2", "n3"))).refuses("not a quorum")
+    await started(Cluster(names=("n3",))).refuses("not a quorum")
 
 
 @pytest.mark.parametrize("address", ["old:7601", "old:7701"])
 async def test_an_old_machine_that_still_answers_is_refused(address: str) -> None:
     """By HTTP, or to other nodes: it is cut off from the cluster, not dead."""
     cluster = started(Cluster(listening={address}))
-    await cluster.refuses(f"the old n3 still answers at {address}")
+    await cluster.refuses(f"the old n3 is still listening at {address}")
 
 
 async def test_a_node_that_is_connected_is_not_replaced() -> None:
     cluster = started(Cluster(admitted=True))
-    await cluster.refuses("n1 is connected with n3; stop it first")
+    await cluster.refuses("n1 is still connected to n3; stop the old node")
 
 
 @pytest.mark.parametrize("epoch", [5, 6, 9])
 async def test_a_node_that_goes_by_another_epoch_is_refused(epoch: int) -> None:
     """It has missed a change, or the file is an old one."""
     cluster = started(Cluster(epochs={"n2": epoch}))
-    await cluster.refuses(f"n2 goes by epoch {epoch}, and the file has 8")
+    await cluster.refuses(f"n2 uses epoch {epoch}, but the file has 8")
 
 
 async def test_a_newcomer_with_an_old_file_is_not_admitted() -> None:
     cluster = started(Cluster(own_epoch=7))
-    with pytest.raises(UnsafeReplacementError, match=r"n3 was started with another cluster\.yml"):
+    with pytest.raises(
+        UnsafeReplacementError, match=r"n3 was started with a different cluster\.yml"
+    ):
         await cluster.replace()
     assert "admit by n1" not in cluster.done
 
@@ -235,7 +239,9 @@ async def test_nodes_that_name_different_leaders_are_refused() -> None:
 
 async def test_another_cluster_at_these_addresses_is_refused() -> None:
     """Such as the one before a restore."""
-    await started(Cluster(cluster="c#1")).refuses("is of cluster c#1, and the file of c")
+    await started(Cluster(cluster="c#1")).refuses(
+        "belongs to cluster c#1, but the file describes cluster c"
+    )
 
 
 async def test_two_changes_at_once_are_refused() -> None:
@@ -243,10 +249,10 @@ async def test_two_changes_at_once_are_refused() -> None:
     cluster = started(Cluster())
     addresses = {name: place(name) for name in cluster.names} | {"n3": NEW}
     await cluster.refuses(
-        "another address for n2", addresses=addresses | {"n2": place("elsewhere")}
+        "a different address for n2", addresses=addresses | {"n2": place("elsewhere")}
     )
     five = started(Cluster(names=("n1", "n2", "n3", "n4", "n5")))
-    await five.refuses("knows other nodes", addresses=addresses | {"n4": place("n4")})
+    await five.refuses("has different members", addresses=addresses | {"n4": place("n4")})
 
 
 async def test_a_file_with_the_old_address_is_refused() -> None:
@@ -258,7 +264,7 @@ async def test_a_file_with_the_old_address_is_refused() -> None:
 async def test_a_node_that_does_not_take_over_the_address_ends_it() -> None:
     """Its own machine may have been given another file; and the nodes after it are not asked."""
     cluster = started(Cluster(reload_refusals={"n1": "epoch is 7 there"}))
-    await cluster.refuses("n1 does not take over the new address: epoch is 7 there")
+    await cluster.refuses("n1 failed to reload the new address: epoch is 7 there")
 
 
 async def test_a_node_that_goes_down_between_two_steps_ends_it() -> None:
@@ -270,6 +276,6 @@ async def test_a_node_that_goes_down_between_two_steps_ends_it() -> None:
         return await reload(node)
 
     cluster.reload = reload_and_die  # type: ignore[method-assign]
-    with pytest.raises(UnsafeReplacementError, match="n2 does not answer"):
+    with pytest.raises(UnsafeReplacementError, match="n2 does not respond"):
         await cluster.replace()
     assert cluster.done == STEPS[:1]

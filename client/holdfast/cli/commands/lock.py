@@ -114,8 +114,9 @@ def lock(
     acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been signalled
     to stop.
 
+    COMMAND receives these environment variables:
+
     \b
-    Environment of COMMAND:
       HOLDFAST_LOCK      the key
       HOLDFAST_TOKEN     the number of this grant
       HOLDFAST_FENCE     the fencing token; the protected system must reject lower ones (not set with --holders)

@@ -89,7 +89,8 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
         print_json({**payload, "warnings": warnings})
         return
     click.echo(
-        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, " f"{_format_fault_tolerance(loaded.survives)}"
+        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, "
+        f"{_format_fault_tolerance(loaded.survives)}"
     )
     for node in nodes:
         addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)

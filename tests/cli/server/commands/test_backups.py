@@ -88,7 +88,7 @@ def test_verify_says_what_a_backup_is_of(file: Path) -> None:
     assert len(found["sha256"]) == 64
     result = run("backup", "verify", file)
     assert result.exit_code == 0
-    assert "is whole" in result.stdout
+    assert "is intact" in result.stdout
     assert "payments" not in result.stdout
 
 
@@ -165,7 +165,7 @@ def test_a_cluster_that_lost_everything_begins_above_all_its_tokens(
 ) -> None:
     """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
     result = run("restore", "--without-backup", "--config", config(0))
-    assert (result.exit_code, "write one more than ever before" in result.stderr) == (1, True)
+    assert (result.exit_code, "set it above every value used before" in result.stderr) == (1, True)
     begun = done("restore", "--without-backup", "--config", config(2))
     assert (begun["cluster"], begun["first_token"]) == ("test#2", 2 * 2**40 + 1)
     assert (begun["sessions"], begun["holds"]) == (0, 0)
@@ -179,7 +179,7 @@ def test_no_cluster_is_founded_in_the_place_of_a_restore(
     result = run("serve", "--node", "n1", "--bootstrap", "--config", path)
     assert result.exit_code == 2
     loaded = load(path, {})
-    assert "begins with a restore" in (find_bootstrap_error(loaded, "n1") or "")
+    assert "requires a restore" in (find_bootstrap_error(loaded, "n1") or "")
     done("restore", file, "--holds", "keep", "--config", path)
     assert find_bootstrap_error(loaded, "n1") is None
     assert find_bootstrap_error(load(config(0, nodes=1), {}), "n1") is None
@@ -277,7 +277,7 @@ def test_a_node_that_still_answers_is_refused(file: Path, config: Callable[..., 
     with socket.create_server(("127.0.0.1", int(address.split(":")[1]))):
         result = run("restore", file, "--holds", "keep", "--config", path, "--node", "n3")
     assert result.exit_code == 1
-    assert f"a process answers at {address}" in result.stderr
+    assert f"a process is listening at {address}" in result.stderr
 
 
 def test_a_node_that_is_not_in_the_configuration_is_named(

@@ -56,7 +56,7 @@ def test_init_never_writes_over_a_file() -> None:
     Path("cluster.yml").write_text("mine")
     result = invoke("config", "init")
     assert result.exit_code == 1
-    assert "cluster.yml is there already" in result.stderr
+    assert "cluster.yml already exists" in result.stderr
     assert Path("cluster.yml").read_text() == "mine"
 
 

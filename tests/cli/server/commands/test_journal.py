@@ -57,7 +57,7 @@ def test_a_whole_journal_is_described_and_not_changed(data: Path) -> None:
         4,
     )
     assert (found["entries"], found["torn_bytes"], found["unreadable_entries"]) == (4, 0, [])
-    assert "is whole" in run("verify", str(data)).stdout
+    assert "is intact" in run("verify", str(data)).stdout
     assert snapshot_of(data) == before
 
 
