@@ -95,7 +95,7 @@ def test_a_file_that_an_editor_saved_again_is_whole(
     with lines_of(path) as read:
         assert verify(read) == verify(lines)
     told = CliRunner().invoke(command, ["history", "verify", str(path)])
-    assert (told.exit_code, "is whole" in told.stdout) == (0, True)
+    assert (told.exit_code, "is intact" in told.stdout) == (0, True)
 
 
 def test_a_member_that_stands_twice_is_found(lines: list[bytes]) -> None:

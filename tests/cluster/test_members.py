@@ -34,7 +34,7 @@ async def vote(cluster: LocalCluster, name: str) -> None:
     status, said = await members(
         cluster, "add", name, "--config", cluster.config_path, "--wait", WITHIN_SECONDS
     )
-    assert (status, f"{name} votes" in said) == (0, True), said + cluster.log(name)[-2000:]
+    assert (status, f"{name} is now a voter" in said) == (0, True), said + cluster.log(name)[-2000:]
 
 
 async def remove(cluster: LocalCluster, name: str) -> None:
@@ -59,7 +59,7 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
         for name in ("n4", "n5"):
             await cluster.start_unready(name, "--bootstrap")
         status, said = await members(cluster, "apply", "--config", cluster.config_path)
-        assert (status, "n5 belong to the cluster, and vote" in said) == (0, True), said
+        assert (status, "n5 are voting members of the cluster" in said) == (0, True), said
         assert await voters(cluster) == {"n1", "n2", "n3", "n4", "n5"}
         async with (
             holdfast.connect(cluster.endpoints, ttl=60, timeout=60, owner="operator") as client,

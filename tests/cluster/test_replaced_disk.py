@@ -60,7 +60,7 @@ async def test_an_empty_directory_is_refused_until_it_is_admitted(tmp_path: Path
         status, said = await holdfast_command("replace-node", "n3", "--endpoints", others)
         assert (status, said) == (
             0,
-            "n3 is admitted; it catches up and becomes a voter by itself\n",
+            "n3 is admitted and will become a voter once it has caught up\n",
         )
         await cluster.wait_ready("n3")
         await cluster.kill("n1")
@@ -79,7 +79,7 @@ async def test_step_down_moves_the_leadership_and_sigterm_does_too(tmp_path: Pat
         assert status == 0, said
         second = await leader_of(cluster, http)
         assert second != first
-        assert said == f"{second} leads now\n"
+        assert said == f"{second} is now the leader\n"
         await stop_the_leader(cluster, http)
         await leader_of(cluster, http)
         await acquire(http, cluster.url(cluster.running[0]), "x")

@@ -29,7 +29,7 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(tmp_path: Pat
         command = ("replace-node", "n3", "--config", cluster.config_path, "--wait", WITHIN_SECONDS)
         cluster.move("n3", epoch=1)
         status, said = await holdfast_command(*command)
-        assert (status, "is connected with n3" in said) == (1, True), said
+        assert (status, "is still connected to n3" in said) == (1, True), said
         # The address that was written is not used yet: n3 runs at the old one, and dies there.
         await cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))

@@ -110,13 +110,13 @@ async def test_a_restored_cluster_serves_and_only_what_is_new_is_accepted(tmp_pa
                 status, said = await holdfast_command(
                     "backup", "--endpoints", cluster.endpoints, file
                 )
-            assert (status, "is whole" in said) == (0, True), said
+            assert (status, "is intact" in said) == (0, True), said
             assert file.stat().st_mode & 0o077 == 0
             async with working(worker, 1_000):
                 status, said = await holdfast_command(
                     "restore", file, "--holds", "keep", "--config", cluster.config_path
                 )
-            assert (status, "a process answers at" in said) == (1, True), said
+            assert (status, "a process is listening at" in said) == (1, True), said
             old, paid = worker.grants[:SAMPLE] + worker.grants[-SAMPLE:], len(ledger.orders())
 
             await begin_again(cluster, file)

@@ -126,20 +126,24 @@ def test_who_shows_what_is_who(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "where", "words"),
     [
-        ({"identities": []}, ".identities", "nobody could call"),
+        ({"identities": []}, ".identities", "every client would be rejected"),
         ({}, ".identities", "is required"),
         ({"identity": []}, ".identity", "did you mean 'identities'?"),
         (access(), "", ""),
-        (access(name="a:b"), ".identities[0].name", "is not a name"),
-        (access(name=""), ".identities[0].name", "is not a name"),
+        (access(name="a:b"), ".identities[0].name", "is not a valid identity name"),
+        (access(name=""), ".identities[0].name", "is not a valid identity name"),
         (access(bearer_sha256=["secret-itself"]), ".identities[0].bearer_sha256", "not a SHA-256"),
         (access(bearer_sha256=[DIGEST[1:]]), ".identities[0].bearer_sha256", "64 hexadecimal"),
         (access(bearer_sha256=7), ".identities[0].bearer_sha256", "(the value is not shown)"),
         (access(bearer_sha256=[DIGEST] * 5), ".identities[0].bearer_sha256", "more than 4"),
-        (access(bearer_sha256=[]), ".identities[0]", "can prove itself in no way"),
-        (access(certificate_names=["x"]), ".identities[0].certificate_names", "without http_tls"),
+        (access(bearer_sha256=[]), ".identities[0]", "has no credentials"),
+        (access(certificate_names=["x"]), ".identities[0].certificate_names", "require http_tls"),
         (access(bearer_sha=[]), ".identities[0].bearer_sha", "did you mean 'bearer_sha256'?"),
-        (access({"rights": ["lock"]}), ".identities[0].may[0].rights", "'lock' is none of acquire"),
+        (
+            access({"rights": ["lock"]}),
+            ".identities[0].may[0].rights",
+            "'lock' is not a known right; use one of acquire",
+        ),
         (access({"rights": []}), ".identities[0].may[0].rights", "is empty"),
         (access({"right": []}), ".identities[0].may[0].right", "did you mean 'rights'?"),
         (
@@ -150,7 +154,7 @@ def test_who_shows_what_is_who(tmp_path: Path) -> None:
         (
             access({"rights": ["read"], "prefixes": [""]}),
             ".identities[0].may[0].prefixes",
-            "leave prefixes out to grant every key",
+            "omit prefixes to grant every key",
         ),
         (
             access({"rights": ["admin"], "prefixes": ["a"]}),

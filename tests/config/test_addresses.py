@@ -68,8 +68,8 @@ def test_the_file_may_name_another_node_than_before(book: AddressFile, file: Pat
 @pytest.mark.parametrize(
     ("new", "words"),
     [
-        (text(epoch=0, n3=9), "epoch is 0 there, and 0 here"),
-        (text(epoch=2, n3=9), "epoch is 2 there, and 0 here"),
+        (text(epoch=0, n3=9), "epoch is 0 in the file and 0 on this node"),
+        (text(epoch=2, n3=9), "epoch is 2 in the file and 0 on this node"),
         (text(epoch=1, n3=9, n2=8), "n2 and n3 have changed; change one node at a time"),
         (text(epoch=1, n1=9), "own addresses have changed"),
         (text(epoch=1, n3=9, more="incarnation: 1"), "incarnation has changed"),

@@ -106,7 +106,7 @@ def test_the_command_tells_the_port_from_a_redis(cluster: Cluster) -> None:
     address = f"redis://127.0.0.1:{cluster.ports[1]}"
     shown = CliRunner().invoke(command, ["capabilities", address, "--require", "failover=keeps"])
     assert shown.exit_code == 0
-    assert "the port for Redis clients of a cluster of Holdfast" in shown.stderr
+    assert "the Redis-compatible port of a Holdfast" in shown.stderr
     assert "majority" in shown.stdout
     with (
         holdfast.connect_sync(address) as hf,

@@ -91,6 +91,6 @@ def test_a_redis_that_does_not_answer_is_shown_as_one() -> None:
         port = taken.getsockname()[1]
         shown = CliRunner().invoke(command, ["capabilities", f"redis://:secret@127.0.0.1:{port}"])
     assert shown.exit_code == 0
-    assert "did not say what it is" in shown.stderr
+    assert "could not identify the server" in shown.stderr
     assert "secret" not in shown.output
     assert "until_loss" in shown.stdout

@@ -31,4 +31,4 @@ def test_locks_in_memory_are_refused_where_nobody_could_see_them() -> None:
         command, ["lock", "-n", "--endpoints", "memory://", "nightly", "--", "true"]
     )
     assert refused.exit_code == 2
-    assert "no other process sees them" in refused.output
+    assert "invisible to other processes" in refused.output

@@ -34,7 +34,7 @@ def snapshot(tmp_path: Path) -> Path:
 def test_a_whole_file_says_what_it_holds_and_no_key(snapshot: Path) -> None:
     result = CliRunner().invoke(command, ["snapshot", "inspect", str(snapshot)])
     assert result.exit_code == 0
-    assert "is whole" in result.output
+    assert "is intact" in result.output
     assert "payments" not in result.output
     assert "worker" not in result.output
     result = CliRunner().invoke(command, ["snapshot", "inspect", "--json", str(snapshot)])

@@ -269,7 +269,7 @@ def test_a_certificate_for_another_host_is_a_warning(ca: trustme.CA, files: Serv
     assert warnings(files, "127.0.0.1") == []
     assert warnings(files, "LocalHost".lower()) == []
     (warning,) = warnings(files, "n1.example")
-    assert "does not name n1.example (it holds 127.0.0.1, localhost)" in warning
+    assert "does not name n1.example (certificate names: 127.0.0.1, localhost)" in warning
     issue(ca, files, "*.example")
     files.key.chmod(0o644)
     (warning,) = warnings(files, "n1.example")
