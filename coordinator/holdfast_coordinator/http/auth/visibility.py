@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import BlockedView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
 
-WaiterViewT = TypeVar("Queued", bound="QueuedView")
+WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
 
 
 def filter_readable_keys(identity: Identity, keys: Iterable[str]) -> list[str]:
