@@ -19,7 +19,7 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig, EngineFailure
-from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.core import pysyncobj_adapter
 from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_coordinator.raft.errors import AdminRefused, JournalError
@@ -401,32 +401,32 @@ class TestSeams:
 
     def test_the_installed_library_is_right(self) -> None:
         """Otherwise the rest of the suite would mean nothing."""
-        library.check_seams()
+        pysyncobj_adapter.check_seams()
 
     def test_another_version_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The sentence says which one to install."""
-        monkeypatch.setattr(library, "VERSION", "0.3.18")
+        monkeypatch.setattr(pysyncobj_adapter, "VERSION", "0.3.18")
         with pytest.raises(EngineFailure, match=r"install pysyncobj==0\.3\.17"):
-            library.check_seams()
+            pysyncobj_adapter.check_seams()
 
-    @pytest.mark.parametrize("name", library.METHOD_SEAMS)
+    @pytest.mark.parametrize("name", pysyncobj_adapter.METHOD_SEAMS)
     def test_a_missing_method_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """Each that is replaced or called."""
-        monkeypatch.delattr(library.library.SyncObj, name)
+        monkeypatch.delattr(pysyncobj_adapter.library.SyncObj, name)
         with pytest.raises(EngineFailure, match=name):
-            library.check_seams()
+            pysyncobj_adapter.check_seams()
 
-    @pytest.mark.parametrize("name", library.MODULE_SEAMS)
+    @pytest.mark.parametrize("name", pysyncobj_adapter.MODULE_SEAMS)
     def test_a_missing_name_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """Each that is patched."""
-        monkeypatch.delattr(library.library, name)
+        monkeypatch.delattr(pysyncobj_adapter.library, name)
         with pytest.raises(EngineFailure, match=name):
-            library.check_seams()
+            pysyncobj_adapter.check_seams()
 
     def test_a_missing_attribute_is_named(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Checked on the object that is made, before it is used."""
         monkeypatch.setattr(
-            library, "ATTRIBUTE_SEAMS", (*library.ATTRIBUTE_SEAMS, "_SyncObj__renamed")
+            library, "ATTRIBUTE_SEAMS", (*pysyncobj_adapter.ATTRIBUTE_SEAMS, "_SyncObj__renamed")
         )
         with pytest.raises(EngineFailure, match="_SyncObj__renamed"):
             kernel("n1", ("n2",), clock=VirtualClock())

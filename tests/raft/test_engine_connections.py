@@ -13,7 +13,7 @@ from test_engine import Nodes, three  # noqa: F401 - a fixture
 from test_transport import Ears
 
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.core import pysyncobj_adapter
 from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, Introduction, Verdict
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
@@ -103,7 +103,7 @@ def test_a_kernel_opens_nothing() -> None:
 
 def test_a_kernel_leaves_the_library_as_it_was() -> None:
     """Its names are replaced only while the node is made. The clock is set before each call."""
-    names = set(library.MODULE_SEAMS) - {"monotonicTime"}
-    before = {name: getattr(library.library, name) for name in names}
+    names = set(pysyncobj_adapter.MODULE_SEAMS) - {"monotonicTime"}
+    before = {name: getattr(pysyncobj_adapter.library, name) for name in names}
     kernel("n1", ("n2",), clock=VirtualClock())
-    assert {name: getattr(library.library, name) for name in names} == before
+    assert {name: getattr(pysyncobj_adapter.library, name) for name in names} == before

@@ -18,6 +18,7 @@ from raft_schedules import Shielded, kernel
 
 from holdfast_coordinator.raft.core.message_filter import next_index_after_reset
 from holdfast_coordinator.raft.core.messages import Ack, Append
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 
@@ -29,7 +30,7 @@ SECTIONS = {
     for number, text in re.findall(r"^### D(\d+)\. (.*?)(?=^##|\Z)", PAGE, re.DOTALL | re.MULTILINE)
 }
 TESTS = sorted(set(re.findall(r"`(tests/[\w/]+\.py(?:::\w+)*)`", PAGE)))
-MODULES = "|".join(sorted(path.stem for path in RAFT.glob("[a-z]*.py")))
+MODULES = "|".join(sorted(path.stem for path in RAFT.rglob("[a-z]*.py")))
 NAMES = sorted(set(re.findall(rf"`((?:{MODULES})\.(?!py\b)\w+(?:\.\w+)?)`", PAGE)))
 
 
@@ -87,8 +88,16 @@ def test_a_test_that_the_page_names_exists(cited: str) -> None:
 @pytest.mark.parametrize("cited", NAMES)
 def test_a_function_that_the_page_names_exists(cited: str) -> None:
     module, *path = cited.split(".")
-    found = importlib.import_module(f"holdfast_coordinator.raft.{module}")
+    (file,) = RAFT.rglob(f"{module}.py")
+    found = importlib.import_module(".".join(file.relative_to(ROOT).with_suffix("").parts[1:]))
     functools.reduce(getattr, path, found)
+
+
+def test_the_page_lists_every_private_member_that_the_adapter_uses() -> None:
+    source = (RAFT / "core" / "pysyncobj_adapter.py").read_text() + " ".join(Raft.__slots__)
+    used = set(re.findall(r"_SyncObj(__\w\w+)", source))
+    assert len(used) > 20
+    assert {name for name in used if f"`{name}`" not in PAGE} == set()
 
 
 def test_the_page_names_enough_for_these_checks_to_mean_something() -> None:
@@ -120,7 +129,7 @@ def test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue(
     os.close(pipe._PipeNotifier__pipeW)
     node = kernel("n1", ("n2",), clock=VirtualClock())
     assert not hasattr(node._raft, "_SyncObj__pipeNotifier")
-    with pytest.raises(EngineFailure, match="misassembled"):
+    with pytest.raises(EngineFailure, match="pysyncobj's queue; this is a bug in Holdfast"):
         node._raft._applyCommand(b"x", None, 0)
 
 

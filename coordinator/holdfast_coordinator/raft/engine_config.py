@@ -1,4 +1,4 @@
-"""The settings with which the engine of one node starts, and their checks."""
+"""Startup settings of one node's Raft engine, and their validation."""
 
 from __future__ import annotations
 
@@ -23,21 +23,28 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class EngineConfig:
-    """One node of one cluster.
+    """Startup settings of one node's Raft engine.
 
-    node, cluster: names, at most 255 bytes each. secret: shared by all nodes. members: name to
-    (host, port) of every node in cluster.yml, this one included; http: the URLs for callers; epoch: of that file. The log says who
-    belongs to the cluster. heartbeat_ms: a leader speaks at least this often;
-    below a third of the shortest election time. election_ms: a follower that hears nothing starts an
-    election after a random time between the two. bootstrap: a data directory that is new founds the cluster,
-    together with those of all other nodes; without it the others must admit it (peers.py); of no meaning for
-    a directory that was used before. limits_digest: nodes with another one refuse each other.
-    max_entry_bytes: of one payload of the host.
-    max_uncommitted_entries: the leader asks the host for no more while so many are on their way.
-    certificates: the connections between nodes are TLS, and each must name its node; None: they are not encrypted.
-    compaction: how snapshots are taken; None: never, the journal grows (snapshots of leaders are installed
-    all the same). why_not_readable: says of a payload in the journal why the host could not apply it; then the
-    node does not start. None: every payload is.
+    Attributes:
+        node: This node's name, at most 255 bytes.
+        cluster: The cluster's name, at most 255 bytes.
+        secret: The secret that all nodes share.
+        members: Host and port of every node in cluster.yml, including this one. The log decides the actual membership.
+        data_dir: Directory of the journal and the snapshots.
+        heartbeat_ms: The leader's heartbeat interval; below a third of the minimum election timeout.
+        election_ms: Minimum and maximum of the random election timeout.
+        bootstrap: Whether a new data directory forms a new cluster with the other nodes, instead of waiting to be
+            admitted. Ignored for a directory that was used before.
+        limits_digest: Digest of the state machine's limits. Nodes with different digests refuse each other.
+        max_entry_bytes: Maximum size of one payload of the host.
+        max_uncommitted_entries: Number of uncommitted entries at which the leader pauses proposals.
+        certificates: TLS files for peer connections, or None for no encryption. A certificate must name its node.
+        compaction: Snapshot settings. With None the journal grows without limit, but a leader's snapshot is still
+            installed.
+        why_not_readable: Returns why the host cannot apply a stored payload, or None if it can. Any reason prevents the
+            start.
+        http: The client URL of each node.
+        epoch: The revision number of cluster.yml.
     """
 
     node: str
@@ -59,21 +66,25 @@ class EngineConfig:
 
     @property
     def places(self) -> tuple[Member, ...]:
-        """Where the nodes are, as cluster.yml says."""
+        """The nodes listed in cluster.yml, with their addresses."""
         return tuple(
             [Member(name, raft, self.http.get(name, "")) for name, raft in self.members.items()]
         )
 
     def check(self) -> None:
-        """Raises `EngineFailure` with a sentence."""
+        """Validate the names and timeouts, and raise `EngineFailure` if one is invalid."""
         shortest, longest = self.election_ms
         if self.node not in self.members:
-            raise EngineFailure(f"node {self.node} is not among the members of {self.cluster}")
+            raise EngineFailure(
+                f"node {self.node} is not among the members of {self.cluster}; check cluster.yml"
+            )
         if not 0 < self.heartbeat_ms * 3 < shortest < longest:
             raise EngineFailure(
-                f"heartbeat_ms ({self.heartbeat_ms}) must be below a third of the shortest election "
-                f"time, and election times must rise ({shortest} to {longest})"
+                f"heartbeat_ms ({self.heartbeat_ms}) must be below a third of the minimum election "
+                f"timeout ({shortest} ms), which must be below the maximum ({longest} ms)"
             )
         for name in (self.cluster, *self.members):
             if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-                raise EngineFailure(f"the name {name!r} is empty or over {NAME_BYTES_MAX} bytes")
+                raise EngineFailure(
+                    f"node or cluster name {name!r} is empty or over {NAME_BYTES_MAX} bytes"
+                )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class EngineStats:
-    """What the metrics show. Counters since the start; read-only."""
+    """Counters of one Raft engine since its start, exported as metrics."""
 
     def __init__(self, kernel: KernelStats, transport: TransportStats, journal: Any) -> None:
         self.kernel = kernel
@@ -26,12 +26,12 @@ class EngineStats:
 
     @property
     def fsync_count(self) -> int:
-        """Syncs of the journal."""
+        """The number of times the journal was synced to disk."""
         return int(self._journal.sync_count)
 
     @property
     def fsync_observer(self) -> Callable[[float], None] | None:
-        """Called with the seconds of each sync."""
+        """The callback that receives the duration of each journal sync, in seconds."""
         observer: Callable[[float], None] | None = self._journal.sync_observer
         return observer
 
@@ -41,15 +41,15 @@ class EngineStats:
 
     @property
     def leader_changes(self) -> int:
-        """How often another leader became known."""
+        """The number of leader changes that this node has seen."""
         return self.kernel.leader_changes
 
     @property
     def frames_rejected(self) -> Counter[str]:
-        """Connections closed because of what came from them, by reason."""
+        """Counts of peer connections closed because of invalid input, by reason."""
         return self.transport.rejected
 
     @property
     def messages_dropped(self) -> Counter[str]:
-        """Messages of peers that the shield kept from the library, by reason."""
+        """Counts of Raft messages that the kernel discarded, by reason."""
         return self.kernel.dropped

@@ -1,4 +1,4 @@
-"""The errors of the engine. One tree; each class says what the caller should do."""
+"""Exceptions raised by the Raft engine."""
 
 from __future__ import annotations
 
@@ -6,33 +6,36 @@ from typing import Literal
 
 
 class EngineFailure(Exception):
-    """The engine cannot start, or has stopped itself. Its text is a sentence for the operator.
+    """The Raft engine cannot start, or has stopped itself after a fatal error.
 
-    The caller stops the node, which must send no more responses.
+    The message is written for the operator. The caller must stop the node and send no more responses.
     """
 
 
 class AdminRefused(Exception):
-    """The engine does not do what an operator asked for; the sentence says why, and `code` is one of
+    """An operator command was refused, or its outcome is unknown.
 
-    no_leader  nothing was done; ask again later        conflict   nothing was done; asking again does not help
-    unknown    it was begun, and its end was not seen; look at the cluster, ask again
+    `code` is one of:
+
+        no_leader   nothing was done; retry later
+        conflict    nothing was done; the cluster's current state does not allow the command
+        unknown     the command was started and may have succeeded; check the cluster, then retry
     """
 
-    def __init__(self, code: Literal["no_leader", "conflict", "unknown"], sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, code: Literal["no_leader", "conflict", "unknown"], message: str) -> None:
+        super().__init__(message)
         self.code = code
 
 
 class JournalError(EngineFailure):
-    """The files of the journal cannot be read, or can no longer be written or synced.
+    """The journal's files cannot be read, written or synced.
 
-    Nothing may be acknowledged after it. Only a new start, from the files, may continue.
+    The node must acknowledge nothing after this error until it has restarted from its files.
     """
 
 
 class SnapshotError(EngineFailure):
-    """A snapshot cannot be read, written or put in place.
+    """A snapshot cannot be read, written or installed.
 
-    The state on the disk is the one before: the old snapshot and its journal.
+    The previous snapshot and its journal remain intact on disk.
     """

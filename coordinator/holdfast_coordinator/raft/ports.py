@@ -1,7 +1,7 @@
-"""The port between the engine and its user, the host. The engine knows bytes; it does not know locks.
+"""Interfaces between the Raft engine and its host, the application that uses the replicated log.
 
-All calls come from the one event-loop thread. None of them may block. None may raise, except an `EngineFailure` if continuing
-would be wrong: the engine then stops for good.
+The engine handles opaque bytes. All calls run on the event loop thread and must not block. A `Host` method may raise
+only when continuing would be unsafe; the engine then stops permanently.
 """
 
 from __future__ import annotations
@@ -17,11 +17,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StorageStatus:
-    """What a node keeps on its disk, and how snapshots have gone since it started. For metrics only.
+    """A node's journal and snapshot statistics, for the metrics.
 
-    `journal_bytes` is what its segments take, space reserved for what comes included; `log_entries` is what a start would
-    replay at most; `snapshot_index` and `snapshot_bytes` are of the newest snapshot, 0 if there is none; `snapshots` counts the
-    attempts to take one, by outcome; sent and installed are those that a leader gave to a peer.
+    Attributes:
+        journal_bytes: Disk space of the journal, including preallocated space.
+        journal_segments: Number of journal files.
+        log_entries: Maximum number of entries that a restart would replay.
+        snapshot_index: Last log index of the newest snapshot, or 0.
+        snapshot_bytes: Size of the newest snapshot, or 0.
+        snapshots: Snapshot attempts since the start, by outcome.
+        snapshots_sent: Snapshots sent to followers since the start.
+        snapshots_installed: Snapshots received from a leader since the start.
     """
 
     journal_bytes: int = 0
@@ -35,7 +41,7 @@ class StorageStatus:
 
 
 class Unfinished(Enum):
-    """See `Host.apply`."""
+    """Marker that `Host.apply` returns when a log entry is only partly applied."""
 
     UNFINISHED = "unfinished"
 
@@ -44,121 +50,150 @@ UNFINISHED: Final = Unfinished.UNFINISHED
 
 
 class Host(Protocol):
-    """The user of the engine (the node, or a test)."""
+    """The application that proposes and applies log entries: a node, or a test."""
 
     def next_batch(self, term: int) -> bytes | None:
-        """Called by a leader, repeatedly within one tick, until it answers None: the next entry, stamped now and appended in the
-        same step (it never waits and never travels to another leader). `term` is the term in which it will be appended."""
+        """Return the payload of the next entry to append in `term`, or None if there is none.
+
+        The leader calls this repeatedly within one tick and appends each payload immediately. A payload is never queued
+        or forwarded to another leader, so its timestamp is current.
+        """
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | Unfinished:
-        """A committed entry, exactly once for each index, in order of the log. Also called for the whole journal after a start.
-        Returns the other nodes at which a caller waits for it. The leader tells those at once that it is committed.
+        """Apply a committed log entry to the state machine.
 
-        `UNFINISHED`: it is a long one, and the node must see to its peers meanwhile. The call is repeated in the next round,
-        until it answers; the entry counts as applied only then. A process that ends before that begins the entry anew."""
+        Entries arrive once each, in log order. After a start, the journal is replayed.
+
+        Returns:
+            The other nodes at which a client waits for this entry; the leader notifies them of the commit immediately.
+            Or `UNFINISHED` for a long entry: the engine serves its peers and repeats the call in the next round. The
+            entry counts as applied only when it finishes, and a restart before then applies it from the beginning.
+        """
 
     def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        """The state after entry `index`, in place of all that was applied so far: at a start, before the first `apply`, or when a
-        leader sent a snapshot. A generator, of which each step takes a few milliseconds at most, because the node must answer its
-        leader meanwhile. Between its steps `apply` may be called with entries of the state so far; the last step takes over the
-        new one, and the next `apply` is of `index + 1`. It may also be closed before its end, and has then changed nothing.
+        """Replace the state machine's state with a snapshot taken after entry `index`, in steps.
 
-        May raise ValueError for what it cannot read: the node stops, and nothing on its disk was replaced."""
+        The engine calls this at startup and when a leader sends a snapshot. Each step must take at most a few
+        milliseconds, so that the node can respond to its leader. `apply` may be called on the old state between steps.
+        The last step switches to the new state, and the next entry is `index + 1`. Closing the generator early must
+        change nothing.
+
+        Raises:
+            ValueError: The payload is unreadable. The node stops with its files unchanged.
+        """
 
     def on_message(self, peer: str, payload: bytes) -> None:
-        """An application message of an authenticated peer, in the order sent on the present connection."""
+        """Handle an application message from an authenticated peer; each connection preserves order."""
 
     def on_peer_connected(self, peer: str) -> None:
-        """A connection to this peer is new: whatever was sent on an earlier one may be lost."""
+        """Handle a new connection to a peer; messages sent on an earlier connection may be lost."""
 
     def on_leader(self, leader: str | None, term: int) -> None:
-        """The known leader or the term changed. `leader` is a node's name, or None while there is none."""
+        """Handle a change of leader or term; `leader` is None while no leader is known."""
 
 
 class PayloadReader(Protocol):
-    """The payload of a snapshot. The caller closes it."""
+    """Reader of a snapshot's payload, which the caller must close."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """At most `length` bytes; none at the end."""
+        """Return up to `length` payload bytes from `offset`, or empty bytes at the end."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Close the snapshot file."""
 
 
 class EnginePort(Protocol):
-    """The engine, as its host uses it. Everything belongs to the one event-loop thread."""
+    """The Raft engine's interface to the application that uses it.
+
+    All calls run on the event loop thread. Operator commands raise `AdminRefused` if they cannot be completed.
+    """
 
     @property
     def boot(self) -> int:
-        """How often this data directory has been opened; known once `start` has returned, and before the first `Host.apply`."""
+        """A number that increases with every start of this node; set before the first `Host.apply`."""
 
     @property
-    def is_leader(self) -> bool: ...
+    def is_leader(self) -> bool:
+        """Whether this node believes it is the leader."""
 
     @property
-    def term(self) -> int: ...
+    def term(self) -> int:
+        """The current Raft term."""
 
     @property
-    def last_index(self) -> int: ...
+    def last_index(self) -> int:
+        """The index of the last log entry."""
 
     @property
-    def commit_index(self) -> int: ...
+    def commit_index(self) -> int:
+        """The index of the last log entry known to be committed."""
 
     @property
-    def applied_index(self) -> int: ...
+    def applied_index(self) -> int:
+        """The index of the last applied log entry."""
 
     @property
     def leader_commit_index(self) -> int | None:
-        """How far the log is committed, as the leader of this term has said since this node last connected with it. None: it has
-        not said yet, or may not know itself what the leaders before it committed."""
+        """The commit index reported by the current leader, or None if not yet known.
+
+        Only a report on the current connection counts, and only once the leader knows what its predecessors committed.
+        """
 
     @property
     def match_index(self) -> Mapping[str, int]:
-        """What each peer is known to have on disk; empty unless this node leads."""
+        """The last log index that each peer has on disk; empty unless this node is the leader."""
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Who belongs to the cluster, and where they are; another object when that changes. Empty: whoever it was founded with."""
+        """The cluster's members with their addresses.
+
+        Every change produces a new tuple. An empty tuple stands for the initial members.
+        """
 
     @property
     def members_index(self) -> int:
-        """Of the log entry that names the members; 0: they are the founders."""
+        """The log index of the current membership entry, or 0 for the initial members."""
 
     @property
-    def connected_peers(self) -> frozenset[str]: ...
+    def connected_peers(self) -> frozenset[str]:
+        """The peers that have a live, authenticated connection to this node."""
 
     @property
     def rejected(self) -> Mapping[str, int]:
-        """How much of what peers sent was refused, by reason."""
+        """Counts of rejected frames and dropped messages from peers, by reason."""
 
     @property
-    def storage(self) -> StorageStatus: ...
+    def storage(self) -> StorageStatus:
+        """Journal and snapshot statistics."""
 
-    async def start(self) -> None: ...
+    async def start(self) -> None:
+        """Open the log and connect to the peers."""
 
-    async def stop(self) -> None: ...
+    async def stop(self) -> None:
+        """Close the log and all peer connections."""
 
     async def step_down(self) -> str:
-        """Have the leader transfer its leadership to another node; the new leader's name. Raises `AdminRefused`."""
+        """Make the leader transfer its leadership, and return the new leader's name."""
 
     async def replace_node(self, name: str) -> None:
-        """Admit the data directory that `name` has now, in place of the one it had. Raises `AdminRefused`."""
+        """Admit the new data directory of node `name` in place of its lost one."""
 
     async def add_member(self, member: Member) -> None:
-        """It belongs to the cluster from now on, and votes once it has caught up. Raises `AdminRefused`."""
+        """Add a member as a learner, which becomes a voter once it has caught up."""
 
     async def remove_member(self, name: str) -> None:
-        """It belongs no more. Raises `AdminRefused`."""
+        """Remove a member from the cluster."""
 
     def move_peer(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
-        """`name` is reached at this host and port, and by callers at `http`, since cluster.yml has this epoch."""
+        """Update a peer's Raft address and client URL from revision `epoch` of cluster.yml."""
 
     async def open_backup(self) -> tuple[bytes, PayloadReader]:
-        """The head of a snapshot file of no less than what is applied here, and what follows it. Raises `AdminRefused`."""
+        """Return the header and a payload reader of a snapshot that covers every applied entry."""
 
     def wake(self) -> None:
-        """There may be something to propose: `Host.next_batch` will be called soon, if this node leads."""
+        """Request a call of `Host.next_batch` soon, if this node is the leader."""
 
     def send(self, peer: str, payload: bytes) -> bool:
-        """An application message. False: not sent, because the peer is not connected or its buffer is full."""
+        """Send an application message; return False if the peer is disconnected or its buffer is full."""

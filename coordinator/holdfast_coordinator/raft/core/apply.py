@@ -1,9 +1,7 @@
-"""Apply committed entries: each is given to the host once, in order of the log.
+"""Delivery of committed log entries to the state machine, once each and in log order.
 
-Rule: an entry counts as applied before the host gets it: an exception of its `apply` stops the node, and no entry is applied
-again (D12, D13). A long one may take several ticks (`ports.UNFINISHED`).
-
-Not known here: what is committed (pysyncobj says so), and what an entry of the host means.
+An entry is marked as applied before the host receives it, so an exception stops the node and never applies the entry
+twice (D12, D13). A long entry may take several ticks (`ports.UNFINISHED`).
 """
 
 from __future__ import annotations
@@ -28,11 +26,11 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 APPLY_PER_TICK_MAX = 1024
-"""Entries applied in one tick. A node that replays a long journal still answers its peers."""
+"""Maximum number of entries applied per tick, so that a node stays responsive during a long replay."""
 
 
 class Applier:
-    """See the module's docstring."""
+    """Component that passes committed log entries to the state machine or the membership logic."""
 
     def __init__(
         self,
@@ -47,11 +45,11 @@ class Applier:
         self._replication = replication
 
     def apply_committed(self) -> None:
-        """Apply what is committed, up to `APPLY_PER_TICK_MAX` entries."""
+        """Apply up to `APPLY_PER_TICK_MAX` committed log entries."""
         replica, raft = self._replica, self._replica.raft
         is_leader = raft.state == LEADER
         if replica.outbox and not is_leader:
-            return  # the leader waits for them: what is committed is applied as soon as they have left
+            return  # send the acknowledgements first; the kernel applies right afterwards
         applied = raft.last_applied
         end = min(raft.commit_index, applied + APPLY_PER_TICK_MAX)
         if end <= applied:
@@ -62,15 +60,17 @@ class Applier:
         for index in range(applied + 1, end + 1):
             command, stored_index, term = log[index - first]
             if stored_index != index:
-                raise EngineFailure(f"the log holds entry {stored_index} in the place of {index}")
+                raise EngineFailure(
+                    f"corrupt log: expected entry {index}, found entry {stored_index}"
+                )
             raft.last_applied = index
             if command[:1] == ENTRY_OWN:
-                told = replica.host.apply(index, term, command[1:])
-                if told is UNFINISHED:
-                    end = raft.last_applied = index - 1  # it goes on in the next round
+                waiting_peers = replica.host.apply(index, term, command[1:])
+                if waiting_peers is UNFINISHED:
+                    end = raft.last_applied = index - 1  # the entry continues in the next round
                     break
-                if told:
-                    awaited_at.update(told)
+                if waiting_peers:
+                    awaited_at.update(waiting_peers)
             elif command[:1] == ENTRY_ADMIT:
                 name, directory = parse_admission(command)
                 self._admission.committed(name, index, directory)

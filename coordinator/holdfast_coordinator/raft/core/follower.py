@@ -1,16 +1,14 @@
-"""A follower's log: take appends of the leader, and acknowledge what is on disk.
+"""The follower's side of log replication: receiving appends and acknowledging durable entries.
 
-Rule: an acknowledgement is a promise about the log as it is on disk, in one term (D3). What an append says is held against the
-own log first (`shield.normalise`), so that pysyncobj gets only entries that are missing here, or in conflict (D2).
-
-Not known here: when the journal is synced (`kernel`), and what an entry means.
+An acknowledgement describes the log on disk in one term (D3). Each append is first compared with the local log, so that
+pysyncobj receives only missing or conflicting entries (D2).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_MEMBERS, Ack, Append
 
 if TYPE_CHECKING:
@@ -22,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Follower:
-    """See the module's docstring."""
+    """Handler of the leader's appends and of the acknowledgements sent in response."""
 
     def __init__(
         self, replica: Replica, election: Election, admission: Admission, membership: Membership
@@ -32,40 +30,41 @@ class Follower:
         self._admission = admission
         self._membership = membership
         self._append_stamp = 0
-        """Of the append that is being answered."""
+        """Timestamp of the append that is being acknowledged."""
         self._last_ack: tuple[str, Ack, float] = ("", Ack(-1, 1, True, False, 0), 0.0)
-        """To whom, what, and when."""
-        self.leader_commit: tuple[int, str, int] = (-1, "", 0)
-        """What a leader last said of its commit index on the present connection: term, leader, index."""
+        """Recipient, content and send time of the last successful acknowledgement."""
+        self._leader_commit: tuple[int, str, int] = (-1, "", 0)
+        """Term, leader and commit index of the last append on the current connection."""
 
     @property
     def leader_commit_index(self) -> int | None:
-        """How far the leader of this term says that the log is committed, heard on the present connection with
-        it; None: not heard yet, or what it says may be too little.
+        """The commit index reported by the current leader, or None if it is unknown or may be too low.
 
-        Time 0: L commits entry 9 and dies. Time 1: N, which has entry 9, is elected and knows of 8 only. Its
-        commit index is complete only once an entry of its own term is committed.
+        A new leader's commit index is reliable only once an entry of its own term is committed:
+
+            time 0  L commits entry 9 and dies
+            time 1  N, which has entry 9, is elected with commit index 8
         """
         raft, log = self._replica.raft, self._replica.journal
-        term, _, index = self.leader_commit
+        term, _, index = self._leader_commit
         if term != raft.term or raft.leader_node is None:
             return None
-        if index > shield.last_index(log):
-            return index  # that this node is behind is certain
-        return index if index >= log[0][1] and shield.term_at(log, index) == term else None
+        if index > message_filter.last_index(log):
+            return index  # this node is certainly behind
+        return index if index >= log[0][1] and message_filter.term_at(log, index) == term else None
 
     def on_append(self, peer: str, append: Append) -> None:
-        """Entries of the leader, or a heartbeat."""
+        """Compare the leader's entries or heartbeat with the local log, and pass the new part to pysyncobj."""
         if not self._election.heard_leader(peer, append.term):
             return
         replica = self._replica
         commit_index = replica.raft.commit_index
         self._append_stamp = append.stamp
-        self.leader_commit = append.term, peer, append.commit_index
-        plan = shield.normalise(append, replica.journal, commit_index)
+        self._leader_commit = append.term, peer, append.commit_index
+        plan = message_filter.normalise(append, replica.journal, commit_index)
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
         match plan:
-            case shield.Fresh():
+            case message_filter.Fresh():
                 message |= {
                     "commit_index": min(append.commit_index, plan.verified),
                     "entries": plan.entries,
@@ -81,30 +80,32 @@ class Follower:
                         self._admission.appended(index, command)
                     elif kind == ENTRY_MEMBERS:
                         self._membership.appended(index, command)
-            case shield.Present():
+            case message_filter.Present():
                 message["commit_index"] = min(append.commit_index, plan.verified)
                 replica.port.deliver(peer, message)
                 if append.entries or not self.is_acknowledged(peer, plan.verified):
                     ack = Ack(replica.raft.term, plan.verified + 1, True, False, append.stamp)
                     replica.send(peer, ack)
-            case shield.Gap():
+            case message_filter.Gap():
                 message["commit_index"] = commit_index
                 replica.port.deliver(peer, message)
                 ack = Ack(replica.raft.term, plan.next_index, False, True, append.stamp)
                 replica.send(peer, ack)
 
     def acknowledge(self, peer: str, message: dict[str, Any]) -> None:
-        """pysyncobj has appended what it was given."""
+        """Queue pysyncobj's acknowledgement of an append, adding the term and the append's timestamp."""
         term, next_index = self._replica.raft.term, message["next_node_idx"]
         success, reset = bool(message["success"]), bool(message["reset"])
         self._replica.send(peer, Ack(term, next_index, success, reset, self._append_stamp))
 
     def may_leave(self, peer: str, message: Message) -> bool:
-        """After the sync, right before it is sent: whether an acknowledgement still holds (D3).
+        """Return whether a queued message is still valid to send after the journal sync.
 
-        Time 0: entry E of leader L (term 1) is appended here and its acknowledgement queued.
-        Time 1, same tick: a message of term 2 cuts E away. Time 2: the queue is released; L would
-        count an entry that this node no longer has.
+        Only an acknowledgement can become invalid (D3):
+
+            time 0  entry E of leader L (term 1) is appended, and its acknowledgement is queued
+            time 1  in the same tick, a message of term 2 truncates E
+            time 2  the queue is sent, and L would count an entry that this node no longer has
         """
         if not isinstance(message, Ack):
             return True
@@ -120,16 +121,18 @@ class Follower:
         return True
 
     def peer_disconnected(self, peer: str) -> None:
-        """What was sent last may have been lost."""
-        if peer == self.leader_commit[1]:
-            self.leader_commit = -1, "", 0
+        """Forget the commit index and acknowledgement last exchanged with a disconnected peer."""
+        if peer == self._leader_commit[1]:
+            self._leader_commit = -1, "", 0
         if peer == self._last_ack[0]:
             self._last_ack = "", self._last_ack[1], 0.0
 
     def is_acknowledged(self, peer: str, verified: int) -> bool:
-        """Whether the leader received as much a moment ago, in this term. Most empty appends only
-        say how far the log is committed, right behind an acknowledgement; every heartbeat is still
-        answered, so the leader always knows which followers are there."""
+        """Return whether the log up to `verified` was acknowledged to this leader within half a heartbeat.
+
+        Most empty appends only announce a commit right after an acknowledgement, and need no response. Every heartbeat
+        is still acknowledged, so the leader knows which followers are alive.
+        """
         replica = self._replica
         last_peer, last, at = self._last_ack
         return (

@@ -1,36 +1,29 @@
-"""One node of the replicated log, without sockets, files or time of its own: pysyncobj, shielded.
+"""The Raft kernel: pysyncobj and Holdfast's safety checks, without sockets, files or a clock of its own.
 
-Rules:
-* What a peer sends reaches pysyncobj only through `receive`, and what pysyncobj sends leaves only
-  through `release`, which syncs the journal before anything that promises durability.
-* Everything is driven from outside, in one thread: `receive` and `tick` change the state,
-  `release` lets the results out, `next_deadline` says when to tick even if nothing arrives.
-* Any `EngineFailure` raised here is final: the node has stopped, and its owner must stop too.
+The caller drives the kernel from one thread, in this order: `receive` the messages that arrived, `tick`,
+`sync_and_send`, then wait for a message or for `next_deadline`. The order matters. Entries are appended in `tick` and
+sent before the leader's own sync, and the leader counts its own copy only in a later `tick`, after that sync (D5).
 
-The work is done by its parts, each with its own state; they share a `Replica`:
+Messages reach pysyncobj only through `receive` and leave only through `sync_and_send`. An `EngineFailure` is final: the
+caller must stop the node.
 
-    election             pre-votes, votes, the leader lease check, when to start an election
-    leadership_transfer  another node is to lead
-    replication          the leader's side: proposals, appends, acknowledgements, snapshots offered
-    follower             the follower's side: appends taken, acknowledgements sent
-    install_snapshot     a leader's snapshot in the place of the own log
-    apply                committed entries, given to the host
+The kernel's components share one `Replica`:
+
+    election             pre-votes, votes, the leader lease check, election timing
+    leadership_transfer  handing leadership to another node
+    replication          the leader's side: proposals, appends, acknowledgements, snapshot offers
+    follower             the follower's side: appends and acknowledgements
+    install_snapshot     replacing the local log with a leader's snapshot
+    apply                passing committed entries to the host
     admission            replaced data directories
-    membership           who belongs and who votes, and changes of that
-
-Not known here: connections (the driver says which peers are connected), and what an entry means (the host).
-
-The caller's loop is: receive what has arrived; tick; release; wait. The order matters: entries are
-appended in `tick`, leave in `release` before the leader's own sync, and the leader counts itself
-only in a later `tick`, after that sync (D5).
+    reconfiguration      adding, promoting and removing members
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter as shield
-from holdfast_coordinator.raft.core import pysyncobj_adapter as library
+from holdfast_coordinator.raft.core import message_filter, pysyncobj_adapter
 from holdfast_coordinator.raft.core.apply import Applier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
@@ -78,7 +71,10 @@ __all__ = ["Kernel", "KernelConfig", "KernelStats"]
 
 
 class Kernel:
-    """See the module's docstring. `clock` gives seconds and must run on in suspend (D30)."""
+    """One Raft node, driven entirely by its caller's messages, ticks and clock.
+
+    `clock` returns seconds and must keep running during suspend (D30).
+    """
 
     def __init__(
         self,
@@ -95,11 +91,9 @@ class Kernel:
         self._journal = journal
         self._snapshots = snapshots
         self._is_tick_due = True
-        """Something has happened since the last tick that `release` alone does not deal with."""
-        self._announced: tuple[str | None, int] | None = None
-        """Leader and term, as the host was told."""
-        self._seen: tuple[object, int] = (None, -1)
-        """The same, as the library keeps it."""
+        """Whether anything other than a follower's new entries has arrived since the last tick."""
+        self._announced: tuple[str | None, int] = (None, -1)
+        """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
         self._admission = Admission(replica, book)
         self._transfer = LeadershipTransfer(replica)
@@ -110,18 +104,19 @@ class Kernel:
         self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
         self._applier = Applier(replica, self._admission, self._membership, self._replication)
         self._library_ticks_at = 0.0
-        """pysyncobj has a tick of its own then, at the latest."""
+        """Time after which a follower no longer skips pysyncobj's tick."""
         self.stats = replica.stats
         self.to_disconnect = self._admission.to_disconnect
-        """Peers whose data directory was replaced, or that do not belong any more: the driver closes their connections."""
+        """Removed or replaced peers whose connections the caller must close."""
         self.answers: dict[int, ChangeAnswer | None] = {}
-        """What leaders said of the changes of members that this node asked for, by number; None: nothing yet."""
+        """The leader's responses to forwarded membership changes, by request number; None while pending."""
         restored = None if snapshots is None else recovery.recover(journal, snapshots)
         members = None
+        """The cluster's members with their current addresses."""
         if restored is not None:
             members, state = unwrap(restored.payload)
             for _ in restoring(host, restored.info, state):
-                pass  # nobody is waiting yet
+                pass  # no peer is connected yet, so there is no need to pause
         self._raft = self._open_raft()
         if restored is not None:
             self._raft.continue_from(restored.info.index)
@@ -130,10 +125,10 @@ class Kernel:
             if command[:1] == ENTRY_ADMIT:
                 self._admission.appended(index, command)
 
-    def _open_raft(self) -> library.Raft:
+    def _open_raft(self) -> pysyncobj_adapter.Raft:
         replica, config = self._replica, self._replica.config
-        replica.raft, replica.port, replica.peers = library.open_raft(
-            library.Callbacks(
+        replica.raft, replica.port, replica.peers = pysyncobj_adapter.open_raft(
+            pysyncobj_adapter.Callbacks(
                 send=self._library_sends,
                 election_timeout=self._election.timeout,
                 may_start_election=lambda: self._election.may_start,
@@ -147,31 +142,31 @@ class Kernel:
             clock=self._clock,
             heartbeat_s=config.heartbeat_s,
             election_s=config.election_s,
-            # An entry of this size or more would travel as pickled pieces (D34).
+            # An entry of this size or more would be sent as pickled chunks (D34).
             append_bytes=2 * config.max_entry_bytes + 64,
         )
         return replica.raft
 
-    # What it is.
+    # State.
 
     @property
     def config(self) -> KernelConfig:
-        """As it was given."""
+        """The settings that this kernel was created with."""
         return self._replica.config
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, as far as it knows; a deposed leader may say so for up to an election time."""
+        """Whether this node believes it is the leader; may be stale for one election timeout."""
         return self._raft.is_leader
 
     @property
     def leader(self) -> str | None:
-        """The leader of the present term, as far as is known."""
+        """The leader's name, or None if no leader is known."""
         return self._raft.leader
 
     @property
     def term(self) -> int:
-        """The present term."""
+        """The current Raft term."""
         return self._raft.term
 
     @property
@@ -186,7 +181,7 @@ class Kernel:
 
     @property
     def applied_index(self) -> int:
-        """Index of the last entry given to the host."""
+        """The index of the last applied log entry."""
         return self._raft.last_applied
 
     @property
@@ -196,7 +191,7 @@ class Kernel:
 
     @property
     def match_index(self) -> dict[str, int]:
-        """What each peer has acknowledged in this term. Empty unless this node leads."""
+        """The last log index that each peer acknowledged in this term; empty unless this node is the leader."""
         if not self._raft.is_leader:
             return {}
         matches = self._raft.match_index
@@ -204,8 +199,7 @@ class Kernel:
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
     def is_needed_before(self, index: int) -> bool:
-        """Whether a connected peer has not acknowledged all entries before `index`, and this leader sends them to it, now or behind
-        a snapshot."""
+        """Return whether a connected follower still needs log entries before `index` from this leader."""
         connected = self._replica.connected
         return any(
             name in connected and match < index - 1 for name, match in self.match_index.items()
@@ -213,7 +207,7 @@ class Kernel:
 
     @property
     def configuration(self) -> Configuration:
-        """Who belongs to the cluster and who votes, as the end of the log says it."""
+        """The latest cluster membership in the log, committed or not."""
         return self._replica.configuration
 
     @property
@@ -223,21 +217,22 @@ class Kernel:
 
     @property
     def has_own_term_commit(self) -> bool:
-        """A leader that knows how far the log is committed: an entry of its own term is."""
+        """Whether this node is the leader and has committed an entry of its own term."""
         raft = self._raft
-        return raft.is_leader and shield.term_at(self._journal, raft.commit_index) == raft.term
+        return (
+            raft.is_leader and message_filter.term_at(self._journal, raft.commit_index) == raft.term
+        )
 
     @property
     def leader_commit_index(self) -> int | None:
-        """How far the log is committed, as the leader of this term says; None: not heard yet, or what it says may
-        be too little (`Follower.leader_commit_index`)."""
+        """The commit index reported by the current leader, or None if it is unknown or may be too low."""
         if self._raft.is_leader:
             return self._raft.commit_index if self.has_own_term_commit else None
         return self._follower.leader_commit_index
 
     @property
     def bytes_since_snapshot(self) -> int:
-        """Of the entries applied since the newest snapshot; a reason to take the next one."""
+        """The total size of the entries applied since the newest snapshot."""
         return self._replica.bytes_since_snapshot
 
     @bytes_since_snapshot.setter
@@ -251,13 +246,13 @@ class Kernel:
 
     @property
     def is_transferring_leadership(self) -> bool:
-        """Whether it proposes nothing because another node is to lead."""
+        """Whether proposals are paused for a leadership transfer."""
         return self._transfer.is_under_way
 
-    # What the driver does with it.
+    # Inputs from the engine.
 
     def peer_connected(self, peer: str) -> None:
-        """A new connection; whatever was on an older one may be lost."""
+        """Register a new connection to a peer; messages on an earlier connection may be lost."""
         self._enter()
         if peer in self._replica.connected:
             self.peer_disconnected(peer)
@@ -271,7 +266,7 @@ class Kernel:
         self._membership.peer_connected(peer)
 
     def peer_disconnected(self, peer: str) -> None:
-        """The connection is gone, and what was queued for it is void."""
+        """Register a closed connection, and discard the messages queued for that peer."""
         self._enter()
         replica = self._replica
         replica.connected.discard(peer)
@@ -283,18 +278,18 @@ class Kernel:
             self._election.leader_disconnected()
 
     def pause_peer(self, peer: str) -> None:
-        """The connection's buffer is full: nothing is replicated to the peer until it has room."""
+        """Pause replication to a peer whose send buffer is full."""
         if peer in self._replica.connected:
             self._replication.block(peer)
 
     def resume_peer(self, peer: str) -> None:
-        """The connection has room again."""
-        library.set_clock(self._clock)
+        """Resume replication to a peer whose send buffer has drained."""
+        pysyncobj_adapter.set_clock(self._clock)
         if self._replication.unblock(peer):
             self._is_tick_due = True
 
     def receive(self, peer: str, message: Message) -> bool:
-        """A checked message of an authenticated peer. False if no tick is needed because of it."""
+        """Handle a validated message from an authenticated peer, and return whether a tick is needed."""
         was_tick_due = self._is_tick_due
         self._enter()
         match message:
@@ -342,9 +337,11 @@ class Kernel:
         return True
 
     def tick(self) -> None:
-        """Elect, commit, apply, propose, replicate: whatever is due now. If only entries and acknowledgements have come since the
-        last tick, a leader does it in few calls (`ordinary`), and a follower has nothing of all that to do: `release` makes its
-        entries durable, answers, and applies what is committed."""
+        """Run the election, commit, apply, proposal and replication work that is due.
+
+        A follower that has only received entries since its last tick has no such work, and skips the tick so that its
+        acknowledgement leaves sooner. `sync_and_send` then applies the committed entries.
+        """
         now, raft = self._clock(), self._raft
         has_only_acks_to_send = self._replica.outbox and not (self._is_tick_due or raft.is_leader)
         if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
@@ -363,8 +360,11 @@ class Kernel:
         self._is_tick_due = self._installer.installation is not None
 
     def release(self, deliver: Callable[[str, Sequence[Message]], None]) -> None:
-        """The durability barrier: entries leave at once, everything that promises something only
-        after the journal is on disk. Raises `EngineFailure` if that fails; then nothing leaves."""
+        """Send queued appends, sync the journal, then send the messages that depend on durable state.
+
+        Raises:
+            EngineFailure: The sync failed. No vote or acknowledgement is sent.
+        """
         _deliver(self._replication.take_appends(), deliver)
         self._replication.resume_paused()
         self._journal.sync()
@@ -377,53 +377,57 @@ class Kernel:
             self._applier.apply_committed()
 
     def next_deadline(self) -> float | None:
-        """When to tick next, on this kernel's clock, at once if that has passed; None if only a
-        message can change anything."""
+        """Return the clock time at which the next tick is due, or None if only a message can cause work."""
         raft = self._raft
         if raft.commit_index > raft.last_applied or self._installer.installation is not None:
             return 0.0
-        if raft.state == library.LEADER:
+        if raft.state == pysyncobj_adapter.LEADER:
             if not raft.voters and raft.commit_index < self.last_index:
-                return 0.0  # no peer will acknowledge it: the next tick commits what is on disk
+                return 0.0  # the only voter commits its durable entries in the next tick
             return min(self._replication.tells_commit_by, raft.heartbeat_at)
         if self._replica.connected or raft.leader_node or not self._replica.electorate.others:
             return raft.election_deadline
         return None
 
     def postpone_election(self) -> None:
-        """After a stall of the driver: what the leader sent may still be unread (D25)."""
+        """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
         self._election.postpone()
 
     def propose_admission(self, node: str, directory: str) -> bool:
-        """A leader appends the entry that gives `node` another data directory (D37). False: this node does
-        not lead, or the node is connected with the directory that it has."""
+        """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
         self._enter()
         return self._admission.propose(node, directory)
 
     def change_members(self, *, adds: bool, member: Member) -> None:
-        """A leader appends the entry that adds a member, which learns first, or removes it. Raises `AdminRefused`."""
+        """Append a log entry that adds a learner or removes a member, or raise `AdminRefused`."""
         self._enter()
         self._membership.change(adds=adds, member=member)
 
     def move(self, member: Member, epoch: int) -> None:
-        """A node is elsewhere, as cluster.yml says since this epoch."""
+        """Update a member's addresses from revision `epoch` of cluster.yml."""
         self._membership.moved(member, epoch)
 
     def transfer_leadership(self) -> bool:
-        """Begin to transfer the leadership to the most advanced peer (D36): from now on nothing is proposed; once that peer has
-        the whole log it is asked to start an election. False: this node does not lead, or no peer is connected. Continues as
-        before if that does not succeed in time."""
+        """Start transferring leadership to the most up-to-date voter.
+
+        Proposals pause until the transfer succeeds or times out (D36).
+
+        Returns:
+            False if this node is not the leader or no other voter is connected.
+        """
         self._enter()
         return self._transfer.begin()
 
     def cut_log(self, first_index: int) -> None:
-        """Forget the entries before `first_index`, which a snapshot covers; durable when this returns.
-        That one stays: pysyncobj counts positions from it, and needs the term of the entry before any
-        that it sends."""
+        """Delete the log entries before `first_index`, which a snapshot must cover, and sync the journal.
+
+        Entry `first_index` stays: pysyncobj counts positions from it, and needs the term of the entry before any that
+        it sends.
+        """
         newest = None if self._snapshots is None else self._snapshots.newest
         if newest is None or first_index > newest.index:
             raise EngineFailure(
-                f"the log was to be cut at entry {first_index}, which no snapshot covers"
+                f"cannot compact the log up to entry {first_index}, which no snapshot covers"
             )
         count = first_index - self._journal[0][1]
         if count > 0:
@@ -431,11 +435,11 @@ class Kernel:
             self._journal.sync()
 
     def close(self) -> None:
-        """Let go of the files of snapshots; the journal belongs to the caller."""
+        """Close the open snapshot files; the caller closes the journal."""
         self._replication.cancel_snapshots()
         self._installer.close()
 
-    # What the library asks for (see `library.Callbacks`).
+    # Callbacks from pysyncobj.
 
     def _propose(self) -> None:
         self._announce_leader()
@@ -445,12 +449,12 @@ class Kernel:
             self._replication.tells_commit_by = float("inf")
 
     def _became_leader(self) -> None:
-        """Its first entry and its vote are on disk before a later tick counts them."""
+        """Sync the new leader's first entry and its vote to disk before a later tick counts them."""
         self._replication.became_leader()
         self._journal.sync()
 
     def _library_sends(self, peer: str, message: dict[str, Any]) -> None:
-        """Queue what the library sends, in our own schema; what it must not send is dropped."""
+        """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
         match message["type"]:
             case "append_entries" if "entries" in message:
                 self._replication.send_append(peer, message)
@@ -463,26 +467,23 @@ class Kernel:
             case "append_entries" if "serialized" in message:
                 self._replication.offer_snapshot(peer)
             case _:
-                # Pickled pieces, forwarded commands (D15, D34).
+                # Pickled chunks and forwarded commands (D15, D34).
                 self._replica.drop("outgoing")
 
-    # Inside.
+    # Helpers.
 
     def _enter(self) -> None:
-        library.set_clock(self._clock)
+        pysyncobj_adapter.set_clock(self._clock)
         self._is_tick_due = True
 
     def _announce_leader(self) -> None:
-        """Tell the host of a new leader or term. Asked many times a round, so that it is never told late."""
-        raft = self._raft
-        leader, term = raft.leader_node, raft.term
-        if leader is self._seen[0] and term == self._seen[1]:
+        """Notify the host if the leader or the term has changed since the last call."""
+        name, term = self._raft.leader, self._raft.term
+        if (name, term) == self._announced:
             return
-        self._seen = leader, term
-        name = raft.leader
-        before, self._announced = self._announced, (name, term)
+        previous_leader, self._announced = self._announced[0], (name, term)
         self._replication.cancel_snapshots()
-        if name is not None and (before is None or before[0] != name):
+        if name not in (None, previous_leader):
             self.stats.leader_changes += 1
         self._replica.host.on_leader(name, term)
 
@@ -490,7 +491,7 @@ class Kernel:
 def _deliver(
     queue: Sequence[tuple[str, Message]], deliver: Callable[[str, Sequence[Message]], None]
 ) -> None:
-    """Each peer's messages at once, in order."""
+    """Deliver queued messages in order, as one batch per peer."""
     by_peer: dict[str, list[Message]] = {}
     for peer, message in queue:
         by_peer.setdefault(peer, []).append(message)

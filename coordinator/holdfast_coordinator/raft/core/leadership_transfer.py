@@ -1,11 +1,8 @@
-"""Leadership transfer, the leader's side (Raft's thesis, 3.10): another node becomes leader without an election time in between
-(D36).
+"""The leader's side of a leadership transfer (Raft thesis, 3.10).
 
-    leader   proposes nothing more, and continues to replicate
-    leader   -> target   TimeoutNow, once the target has the whole log
-    target   starts an election at once (`election`); its requests for votes are exempt from the leader lease check
-
-Rule: it ends after `TRANSFER_SECONDS` in any case; then the leader continues as before.
+The leader stops proposing and keeps replicating. Once the target has the whole log, the leader sends it `TimeoutNow`.
+The target starts an election immediately, exempt from the leader lease check (D36). If the transfer times out, the
+leader resumes proposing.
 """
 
 from __future__ import annotations
@@ -13,39 +10,39 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import TimeoutNow
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
 
 TRANSFER_SECONDS = 1.0
-"""A transfer that has not succeeded by then is given up."""
+"""Time after which an unfinished leadership transfer is abandoned."""
 
 TRANSFER_REPEAT_SECONDS = 0.25
-"""A target that has not started an election by then is asked again; or another one, if it is disconnected."""
+"""Interval at which the leader repeats `TimeoutNow` until a target starts an election."""
 
 
 @dataclass(slots=True)
 class _Transfer:
-    """In which term, until when, and when to ask the target next."""
+    """Term, deadline and next retry time of a leadership transfer in progress."""
 
     term: int
     until: float
-    ask_at: float = float("-inf")
+    retry_at: float = float("-inf")
 
 
 class LeadershipTransfer:
-    """See the module's docstring."""
+    """Component that hands a leader's role to the most up-to-date connected voter."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._transfer: _Transfer | None = None
         self.is_under_way = False
-        """Whether this leader proposes nothing, because another node is to lead."""
+        """Whether proposals are paused for a leadership transfer."""
 
     def begin(self) -> bool:
-        """False: this node does not lead, or no peer is connected."""
+        """Start a leadership transfer; return False if this node is not the leader or no other voter is connected."""
         replica = self._replica
         if not replica.raft.is_leader or self._target() is None:
             return False
@@ -56,7 +53,7 @@ class LeadershipTransfer:
         return True
 
     def advance(self) -> None:
-        """After each tick: ask the target, once it has everything; end the transfer when it is over."""
+        """Send `TimeoutNow` once the target has the whole log, and end a completed or expired transfer."""
         transfer = self._transfer
         if transfer is None:
             return
@@ -66,13 +63,15 @@ class LeadershipTransfer:
         if target is None or now > transfer.until:
             self._transfer, self.is_under_way = None, False
             return
-        has_all = raft.match_index[replica.peers[target]] == shield.last_index(replica.journal)
-        if has_all and now >= transfer.ask_at:
-            transfer.ask_at = now + TRANSFER_REPEAT_SECONDS
+        is_caught_up = raft.match_index[replica.peers[target]] == message_filter.last_index(
+            replica.journal
+        )
+        if is_caught_up and now >= transfer.retry_at:
+            transfer.retry_at = now + TRANSFER_REPEAT_SECONDS
             replica.send(target, TimeoutNow(raft.term))
 
     def _target(self) -> str | None:
-        """The connected voter that has most of the log."""
+        """Return the connected voter with the highest match index, or None."""
         matches, peers = self._replica.raft.match_index, self._replica.peers
         connected = sorted(self._replica.connected & self._replica.electorate.others)
         return max(connected, key=lambda name: matches[peers[name]], default=None)

@@ -1,8 +1,7 @@
-"""The decisions of the shield: which messages pysyncobj may receive, and which it may send.
+"""Checks that remove the unsafe parts of Raft messages before pysyncobj sees them.
 
-Rule: pure functions of their arguments. Dropping, delaying or splitting a message is always safe in Raft, and so is sending a
-strictly weaker one; every decision here is of that kind. The numbers D1 to D37 are those of the audit of pysyncobj 0.3.17
-(docs/internals/engine.md).
+Raft stays safe when a message is dropped, delayed, split or replaced by a strictly weaker one. Every check here does
+one of those things, and none performs I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Log(Protocol):
-    """The part of the journal that is read here: entries are (command, index, term)."""
+    """Read-only view of the Raft log as a sequence of (command, index, term)."""
 
     def __len__(self) -> int: ...
 
@@ -27,32 +26,32 @@ class Log(Protocol):
 
 
 def last_index(log: Log) -> int:
-    """Index of the last entry. A log is never empty: pysyncobj puts entry 1 into a new one."""
+    """Return the index of the last log entry; pysyncobj never leaves a log empty."""
     return log[-1][1]
 
 
 def term_at(log: Log, index: int) -> int:
-    """Term of an entry that is in the log."""
+    """Return the term of the entry at `index`, which must be in the log."""
     return log[index - log[0][1]][2]
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The append does not connect: the leader should continue from `next_index`."""
+    """Result for an append that does not match the local log: the leader must retry from `next_index`."""
 
     next_index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Present:
-    """Everything in the append is in the log already, which agrees with it up to `verified`."""
+    """Result for an append with no new entries: the local log already matches up to index `verified`."""
 
     verified: int
 
 
 @dataclass(frozen=True, slots=True)
 class Fresh:
-    """The entries that are new, after the last entry that agrees."""
+    """Result for an append with new entries, which follow the last entry that matches the local log."""
 
     prev_index: int
     prev_term: int
@@ -61,14 +60,18 @@ class Fresh:
 
 
 def normalise(append: Append, log: Log, commit_index: int) -> Gap | Present | Fresh:
-    """Hold an AppendEntries against the own log (D2).
+    """Compare an AppendEntries message with the local log, and keep only missing or conflicting entries.
 
-    pysyncobj cuts its log at `prev_index` whenever anything stands behind it. With two copies of one backlog on the way, the
-    first batch of the second copy then removes entries which this node has acknowledged: time 0 the leader counts them and
-    answers its clients; time 1 this node cuts; time 2 the leader dies; time 3 this node is elected without them. So pysyncobj
-    gets only entries that are missing or in conflict.
+    pysyncobj truncates its log after `prev_index` even without a conflict. If two copies of a backlog are in flight,
+    the second removes acknowledged entries (D2):
 
-    Raises `EngineFailure` where the append contradicts a committed entry: safety is gone already, and going on would hide it.
+        time 0  the leader counts the acknowledged entries and responds to its clients
+        time 1  this node receives the first batch of the second copy and truncates its log
+        time 2  the leader dies
+        time 3  this node is elected without those entries
+
+    Raises:
+        EngineFailure: The append contradicts a committed entry. Safety is already lost, and continuing would hide that.
     """
     first, last = log[0][1], last_index(log)
     if append.prev_index > last:
@@ -104,8 +107,10 @@ def _must_not_be_committed(index: int, commit_index: int) -> None:
 
 
 def _first_of_its_term(log: Log, index: int, commit_index: int) -> int:
-    """Where the leader should try next: one term back, not one entry (D22). What is committed is
-    known to agree, so never further back than that."""
+    """Return the first uncommitted index in the term of entry `index`.
+
+    The leader retries from there, and so backtracks by a whole term instead of one entry (D22).
+    """
     term = term_at(log, index)
     floor = max(commit_index + 1, log[0][1] + 1)
     while index > floor and term_at(log, index - 1) == term:
@@ -114,25 +119,24 @@ def _first_of_its_term(log: Log, index: int, commit_index: int) -> int:
 
 
 def next_index_after_reset(ack: Ack, match_index: int, last: int) -> int:
-    """Where a leader continues after a reset: never below what the peer has acknowledged in this term, and never past the own
-    end."""
+    """Return the index to resend from after a rejected append: above the match index, and at most `last + 1`."""
     return min(max(ack.next_index, match_index + 1, 2), last + 1)
 
 
 def up_to_date(log: Log, index: int, term: int) -> bool:
-    """Whether a candidate's last entry is at least as recent as ours (Raft, section 5.4.1)."""
+    """Return whether a candidate's log is at least as up to date as the local one (Raft paper, 5.4.1)."""
     return (term, index) >= (log[-1][2], log[-1][1])
 
 
 class Voters:
-    """Who voted in a term. pysyncobj counts votes, not voters (D17)."""
+    """The set of nodes that voted in a term, which keeps pysyncobj from counting a duplicate vote."""
 
     def __init__(self) -> None:
         self._term = -1
         self._names: set[str] = set()
 
     def add(self, term: int, name: str) -> bool:
-        """Whether this is the first vote of `name` in `term`."""
+        """Record a vote, and return whether it is the first from node `name` in `term`."""
         if term != self._term:
             self._term, self._names = term, set()
         if name in self._names:
@@ -141,5 +145,5 @@ class Voters:
         return True
 
     def names(self, term: int) -> frozenset[str]:
-        """Who voted in `term`."""
+        """Return the names of the nodes that voted in `term`."""
         return frozenset(self._names if term == self._term else ())

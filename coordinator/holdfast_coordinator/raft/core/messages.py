@@ -1,11 +1,9 @@
-"""The closed schema of messages between two engines, and their form on the wire.
+"""Raft message types, their wire encoding and their validation.
 
-Rule: a message from a peer becomes one of the types below, fully checked, or is refused with a `MessageError`. Nothing else
-reaches the kernel, and nothing is ever unpickled. Not known here: sockets, frames, authentication (`transport`), and what a
-message means (`kernel`).
+Input from a peer either becomes one of these types, fully validated, or raises `MessageError`. Nothing is unpickled.
 
-On the wire a message is a msgpack array: its kind (a small integer), then its fields in order. Entries have no index: entry
-number i of an `Append` is at `prev_index + 1 + i`, so a message cannot describe a gap.
+On the wire, a message is a msgpack array of its kind (a small integer) and its fields in order. Entries carry no index:
+entry i of an `Append` is at `prev_index + 1 + i`, so a message cannot describe a gap.
 """
 
 from __future__ import annotations
@@ -23,53 +21,56 @@ if TYPE_CHECKING:
 
 
 class MessageError(Exception):
-    """A peer sent something outside the schema. Close its connection and count it."""
+    """A peer sent an invalid message; the caller closes the connection and counts the rejection."""
 
 
 ENTRY_OWN = b"\x10"
-"""First byte of a log entry that is ours: the rest are raw bytes for the host. Outside the values
-0 to 3 that pysyncobj gives a meaning to (and unpickles)."""
+"""Type byte of a log entry that holds an application payload.
+
+The value is outside the range 0 to 3, which pysyncobj interprets and unpickles.
+"""
 
 ENTRY_NO_OP = b"\x01"
-"""The entry that a new leader appends. pysyncobj writes it; it carries nothing."""
+"""The empty log entry that pysyncobj appends when a node becomes leader."""
 
 ENTRY_ADMIT = b"\x11"
-"""First byte of a log entry that gives a node another data directory (`peers`): then 16 bytes of the
-directory's id, then the node's name."""
+"""Type byte of a log entry that admits a data directory; a 16-byte directory id and the node name follow."""
 
 ENTRY_MEMBERS = b"\x12"
-"""First byte of a log entry that says who belongs to the cluster from now on: then a `configuration`."""
+"""Type byte of a log entry that sets the cluster's members; an encoded configuration follows."""
 
 NODE_NAME_BYTES_MAX = configuration.NAME_BYTES_MAX
 DIRECTORY_BYTES = configuration.DIRECTORY_BYTES
 ADMISSIONS_MAX = 256
-"""More than a cluster has nodes."""
+"""Maximum number of admitted data directories in one message, well above any cluster's size."""
 
 NUMBER_MAX = configuration.NUMBER_MAX
-"""Terms, indices and stamps stay below this, so that they fit msgpack and signed 64-bit files."""
+"""Exclusive upper bound of terms, indices and timestamps, so that they fit signed 64-bit integers."""
 
 ENTRIES_PER_APPEND_MAX = 4096
-"""Keeps the work for one message, and the list that a peer can make us build, bounded."""
+"""Maximum number of entries in one append, which bounds the time and memory spent on a message."""
 
 SNAPSHOT_CHUNK_BYTES = 256 * 1024
-"""A piece of a snapshot: large enough that the frame around it costs nothing, small enough that writing
-and hashing it does not hold up the loop."""
+"""Size of a snapshot chunk: large enough to amortize framing, small enough not to stall the event loop."""
 
 SNAPSHOT_BYTES_MAX = 4 << 30
-"""Far above what the machine's limits allow; an offer must not make a peer fill its disk."""
+"""Maximum size of an offered snapshot, far above any valid state, so that a peer cannot fill the disk."""
 
 DIGEST_BYTES = 32
-"""SHA-256."""
+"""Length of a snapshot's SHA-256 digest."""
 
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=NUMBER_MAX)]
 _Index = Annotated[int, msgspec.Meta(ge=1, lt=NUMBER_MAX)]
 
 
-# These two are made, sent and read for each entry. As structs of msgspec they are, without a call of Python.
+# Append and Ack are created for every entry, and msgspec structs are cheaper than dataclasses.
 class Append(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown_fields=True):
-    """AppendEntries. `stamp` is the sender's clock in microseconds, strictly rising; it comes back
-    in the `Ack`, so that a leader knows how old the news in an acknowledgement is."""
+    """Raft's AppendEntries request, which is also the leader's heartbeat.
+
+    `stamp` is the sender's clock in microseconds, strictly increasing. The `Ack` echoes it, so that the leader knows
+    the acknowledgement's age.
+    """
 
     term: _Number
     commit_index: _Number
@@ -79,12 +80,15 @@ class Append(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown
     entries: Annotated[
         tuple[tuple[_Number, bytes], ...], msgspec.Meta(max_length=ENTRIES_PER_APPEND_MAX)
     ]
-    """(term, command) of each entry."""
+    """The term and command of each log entry."""
 
 
 class Ack(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
-    """The answer to an `Append`: everything below `next_index` matches and is durable (`success`), or the leader should continue
-    from there (`reset`). `term` is the term in which it was sent."""
+    """A follower's response to an AppendEntries request.
+
+    With `success`, all entries below `next_index` match and are durable. With `reset`, the leader must retry from
+    `next_index`. `term` is the follower's term when it sent the response.
+    """
 
     term: _Number
     next_index: _Index
@@ -95,7 +99,7 @@ class Ack(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fi
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """A candidate asks for a vote in `term`. `is_transfer`: the leader itself asked for this election."""
+    """A candidate's request for a vote in `term`; `is_transfer` marks a leadership transfer."""
 
     term: int
     last_index: int
@@ -105,21 +109,21 @@ class VoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A vote for the receiver in `term`."""
+    """A vote granted to the receiving candidate in `term`."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class TermNotice:
-    """The sender's term is higher than that of a message which it therefore ignored."""
+    """The sender's current term, sent in response to a message from an older term."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class PreVoteRequest:
-    """Would the receiver vote for the sender in `term`? Asking changes nothing at the receiver."""
+    """A query whether the receiver would vote for the sender in `term`, which changes no state."""
 
     term: int
     last_index: int
@@ -128,28 +132,28 @@ class PreVoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """The receiver would get a vote in `term`."""
+    """A granted pre-vote: the sender would vote for the receiver in `term`."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """The leader of `term` asks the receiver, which has its whole log, to start an election at once."""
+    """The leader's request that an up-to-date follower start an election immediately."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipTransferRequest:
-    """An operator asks the leader of `term` to transfer its leadership; sent by the node that the operator asked."""
+    """An operator's step-down command, forwarded to the leader of `term`."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class AdmitRequest:
-    """An operator asks the leader to admit that node with that directory (hexadecimal)."""
+    """An operator's command to admit a node's new data directory (a hexadecimal id), forwarded to the leader."""
 
     node: str
     directory: str
@@ -157,24 +161,28 @@ class AdmitRequest:
 
 @dataclass(frozen=True, slots=True)
 class Admissions:
-    """Committed admissions: (node, index of the entry, directory). A snapshot does not tell them, so they
-    are told when a connection is new, and when they are applied."""
+    """A message that lists the admitted data directories as (node, log index, directory id).
+
+    A snapshot can skip the admission entries, so nodes send this list on each new connection and after each committed
+    admission.
+    """
 
     admitted: tuple[tuple[str, int, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The newest configuration that the sender has, committed or not: where others can be found, and which directories they have.
-    Who votes is a matter of the own log."""
+    """A message with the sender's latest cluster membership, committed or not.
+
+    The receiver uses it for addresses and directory ids only. Its own log decides which nodes vote.
+    """
 
     configuration: Configuration
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """An operator asks the leader to add `member` (`adds`), or to remove the member of that name. `number` comes back in the
-    answer."""
+    """An operator's command to add or remove a member, forwarded to the leader; the response echoes `number`."""
 
     number: int
     adds: bool
@@ -183,7 +191,10 @@ class ChangeRequest:
 
 @dataclass(frozen=True, slots=True)
 class ChangeAnswer:
-    """What has become of it: `code` is empty if the entry stands in the leader's log, or that of a refusal, with a sentence."""
+    """The leader's response to a forwarded membership change.
+
+    `code` is empty if the entry is in the leader's log. Otherwise `code` and `detail` describe the refusal.
+    """
 
     number: int
     code: str
@@ -192,8 +203,11 @@ class ChangeAnswer:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotOffer:
-    """A leader whose log does not reach back far enough offers its snapshot: everything up to entry
-    `index` of `last_term`, `length` bytes with this SHA-256. Also a heartbeat; `stamp` as in `Append`."""
+    """A leader's offer of its snapshot to a follower that needs entries already compacted.
+
+    The snapshot ends at entry `index` of `last_term`, and has `length` bytes with the SHA-256 `digest`. The offer also
+    serves as a heartbeat; `stamp` is as in `Append`.
+    """
 
     term: int
     stamp: int
@@ -205,7 +219,7 @@ class SnapshotOffer:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """A piece of the snapshot that was offered last, and a heartbeat."""
+    """One chunk of the most recently offered snapshot, which also serves as a heartbeat."""
 
     term: int
     stamp: int
@@ -216,8 +230,11 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotAnswer:
-    """To an offer or a chunk, with its stamp: so many bytes from the beginning are here. `refused`: all
-    were, but they were not what was offered, and are gone. The answer to the last chunk is an `Ack`."""
+    """A follower's report of how many bytes of a snapshot it has received.
+
+    `stamp` echoes the offer or chunk. `refused` means that the complete data did not match the offer and was discarded.
+    A successful transfer ends with an `Ack` instead.
+    """
 
     term: int
     stamp: int
@@ -250,14 +267,14 @@ _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE 
 _TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMISSIONS = 7, 8, 9, 13
 _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_ANSWER = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_ANSWER = 14, 15, 16
-"""Only nodes that know format level 4 send these, and only once every node does."""
+"""Kinds of the membership messages, which are sent only once every node supports format level 4."""
 
 TEXT_CHARS_MAX = 2_000
-"""Of a refusal."""
+"""Maximum length of the code or detail text in a refused membership change."""
 
 
 def encode(message: Message) -> list[Any]:
-    """The msgpack-able form of a message."""
+    """Convert a Raft message to a list that msgpack can serialize."""
     match message:
         case Append():
             return [
@@ -318,7 +335,7 @@ def encode(message: Message) -> list[Any]:
 
 
 def decode(raw: object, entry_bytes_max: int) -> Message:
-    """Check one unpacked array and give its message. Raises `MessageError` for anything else."""
+    """Validate an unpacked msgpack array and return its Raft message, or raise `MessageError`."""
     if not isinstance(raw, list) or not raw or type(raw[0]) is not int:
         raise MessageError("a message must be an array that starts with its kind")
     kind, fields = raw[0], raw[1:]
@@ -327,15 +344,17 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             return _decode_append(fields, entry_bytes_max)
         case 1:
             if len(fields) != 5 or type(fields[2]) is not bool or type(fields[3]) is not bool:
-                raise MessageError("an acknowledgement has five fields, two of them booleans")
+                raise MessageError("an acknowledgement must have five fields, two of them booleans")
             term, next_index, success, reset, stamp = fields
             _numbers((term, next_index, stamp))
             if next_index < 1 or (success and reset):
-                raise MessageError("an acknowledgement contradicts itself")
+                raise MessageError(
+                    "an acknowledgement must have next_index >= 1, and not both success and reset"
+                )
             return Ack(term, next_index, success, reset, stamp)
         case 2:
             if len(fields) != 4 or type(fields[3]) is not bool:
-                raise MessageError("a request for a vote has four fields, the last a boolean")
+                raise MessageError("a vote request must have four fields, the last a boolean")
             term, last_index, last_term = _numbers(fields[:3])
             return VoteRequest(term, last_index, last_term, fields[3])
         case 3:
@@ -352,7 +371,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             return LeadershipTransferRequest(*_exactly(fields, 1))
         case 9:
             if len(fields) != 2:
-                raise MessageError("a request to admit has two fields")
+                raise MessageError("a directory admission request must have two fields")
             return AdmitRequest(_node_name(fields[0]), _directory(fields[1]))
         case 13:
             return _decode_admissions(fields)
@@ -362,12 +381,12 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             return _decode_snapshot_chunk(fields)
         case 12:
             if len(fields) != 5 or type(fields[4]) is not bool:
-                raise MessageError("an answer about a snapshot has five fields, the last a boolean")
+                raise MessageError("a snapshot response must have five fields, the last a boolean")
             term, stamp, index, received = _numbers(fields[:4])
             return SnapshotAnswer(term, stamp, index, received, fields[4])
         case 14 | 15 | 16:
             return _decode_change(kind, fields)
-    raise MessageError(f"no message kind {kind}")
+    raise MessageError(f"unknown message kind {kind}")
 
 
 _RAFT_HEAD = b"\x92\x00"
@@ -401,20 +420,20 @@ def decode_ordinary(body: bytes, entry_bytes_max: int) -> list[Append | Ack] | N
 
 def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
     if len(fields) != 6 or not isinstance(fields[5], list):
-        raise MessageError("an append has six fields, the last of them an array")
+        raise MessageError("an append message must have six fields, the last of them an array")
     term, commit_index, prev_index, prev_term, stamp = _numbers(fields[:5])
     if len(fields[5]) > ENTRIES_PER_APPEND_MAX:
-        raise MessageError("too many entries in one append")
+        raise MessageError(f"too many entries in one append; the limit is {ENTRIES_PER_APPEND_MAX}")
     if prev_index < 1 or prev_term > term:
         raise MessageError("an append must follow an entry of its own term or an older one")
     entries = []
     floor = prev_term
     for item in fields[5]:
         if type(item) is not list or len(item) != 2 or type(item[1]) is not bytes:
-            raise MessageError("an entry is its term and its bytes")
+            raise MessageError("a log entry must be a pair of term and bytes")
         entry_term, command = item
         if type(entry_term) is not int or not floor <= entry_term <= term:
-            raise MessageError("terms of entries must not fall, nor exceed that of the append")
+            raise MessageError("entry terms must not decrease or exceed the leader's term")
         if command[:1] != ENTRY_OWN or len(command) > entry_bytes_max:
             check_command(command, entry_bytes_max)
         entries.append((entry_term, command))
@@ -424,29 +443,29 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
 
 def _decode_snapshot_offer(fields: list[Any]) -> SnapshotOffer:
     if len(fields) != 6 or type(fields[5]) is not bytes or len(fields[5]) != DIGEST_BYTES:
-        raise MessageError("an offer of a snapshot has six fields, the last of them a SHA-256")
+        raise MessageError("a snapshot offer must have six fields, the last of them a SHA-256")
     term, stamp, index, last_term, length = _numbers(fields[:5])
     if index < 1 or last_term > term or not 0 < length <= SNAPSHOT_BYTES_MAX:
-        raise MessageError("an offer of a snapshot that cannot be")
+        raise MessageError(f"invalid snapshot offer: {index=}, {last_term=}, {term=}, {length=}")
     return SnapshotOffer(term, stamp, index, last_term, length, fields[5])
 
 
 def _decode_snapshot_chunk(fields: list[Any]) -> SnapshotChunk:
     if len(fields) != 5 or type(fields[4]) is not bytes:
-        raise MessageError("a piece of a snapshot has five fields, the last of them bytes")
+        raise MessageError("a snapshot chunk must have five fields, the last of them bytes")
     if not 0 < len(fields[4]) <= SNAPSHOT_CHUNK_BYTES:
-        raise MessageError("a piece of a snapshot is empty or over the limit")
+        raise MessageError(f"a snapshot chunk must have 1 to {SNAPSHOT_CHUNK_BYTES} bytes")
     term, stamp, index, offset = _numbers(fields[:4])
     return SnapshotChunk(term, stamp, index, offset, fields[4])
 
 
 def _decode_admissions(fields: list[Any]) -> Admissions:
     if len(fields) != 1 or not isinstance(fields[0], list) or len(fields[0]) > ADMISSIONS_MAX:
-        raise MessageError("admissions are one list")
+        raise MessageError(f"directory admissions must be one list of at most {ADMISSIONS_MAX}")
     admitted = []
     for item in fields[0]:
         if not isinstance(item, list) or len(item) != 3:
-            raise MessageError("an admission has three fields")
+            raise MessageError("a directory admission must have three fields: node, index and id")
         (index,) = _numbers(item[1:2])
         admitted.append((_node_name(item[0]), index, _directory(item[2])))
     return Admissions(tuple(admitted))
@@ -454,23 +473,23 @@ def _decode_admissions(fields: list[Any]) -> Admissions:
 
 def _decode_change(kind: int, fields: list[Any]) -> Members | ChangeRequest | ChangeAnswer:
     if len(fields) != (2 if kind == _MEMBERS else 3):
-        raise MessageError("a message about members has two fields, or three")
+        raise MessageError(f"wrong number of fields in a membership message: {len(fields)}")
     (number,) = _numbers(fields[:1])
     if kind == _MEMBERS:
         return Members(_configuration(number, fields[1]))
     if kind == _CHANGE_REQUEST:
         members = _configuration(0, fields[2]).members
         if type(fields[1]) is not bool or len(members) != 1:
-            raise MessageError("a change is of one member")
+            raise MessageError("a membership change must have a boolean and exactly one member")
         return ChangeRequest(number, fields[1], members[0])
     if any(type(text) is not str or len(text) > TEXT_CHARS_MAX for text in fields[1:]):
-        raise MessageError("an answer about a change is text")
+        raise MessageError("the code and detail of a membership response must be short strings")
     return ChangeAnswer(number, fields[1], fields[2])
 
 
 def _configuration(index: int, value: Any) -> Configuration:
     if type(value) is not bytes:
-        raise MessageError("a configuration is bytes")
+        raise MessageError("an encoded member list must be bytes")
     try:
         return configuration.unpack(index, value)
     except configuration.Unreadable as error:
@@ -482,64 +501,68 @@ def _node_name(value: Any) -> str:
         type(value) is not str
         or not 0 < len(value.encode("utf-8", "replace")) <= NODE_NAME_BYTES_MAX
     ):
-        raise MessageError("not the name of a node")
+        raise MessageError(f"a node name must be a string of 1 to {NODE_NAME_BYTES_MAX} bytes")
     return value
 
 
 def _directory(value: Any) -> str:
     is_id = type(value) is str and len(value) == 2 * DIRECTORY_BYTES
     if not is_id or not set(value) <= set("0123456789abcdef"):
-        raise MessageError("not the id of a data directory")
+        raise MessageError(
+            f"a data directory id must be {2 * DIRECTORY_BYTES} lowercase hex digits"
+        )
     return str(value)
 
 
 def admission_command(node: str, directory: str) -> bytes:
-    """The log entry that admits."""
+    """Encode the log entry that admits a new data directory for `node`."""
     return ENTRY_ADMIT + bytes.fromhex(directory) + node.encode()
 
 
 def parse_admission(command: bytes) -> tuple[str, str]:
-    """(node, directory). Raises `MessageError`."""
+    """Return the node name and directory id of an admission entry, or raise `MessageError`."""
     directory, name = command[1 : 1 + DIRECTORY_BYTES], command[1 + DIRECTORY_BYTES :]
     if len(directory) != DIRECTORY_BYTES or not 0 < len(name) <= NODE_NAME_BYTES_MAX:
-        raise MessageError("an admission without a node")
+        raise MessageError("an admission entry must contain a directory id and a node name")
     try:
         return name.decode(), directory.hex()
     except UnicodeDecodeError:
-        raise MessageError("not the name of a node") from None
+        raise MessageError("the node name in an admission entry is not valid UTF-8") from None
 
 
 def members_command(members: Iterable[Member], epoch: int) -> bytes:
-    """The log entry that makes these the members."""
+    """Encode the log entry that sets the cluster's members."""
     return ENTRY_MEMBERS + configuration.pack(members, epoch)
 
 
 def parse_members(index: int, command: bytes) -> Configuration:
-    """What entry `index` says. Raises `MessageError`."""
+    """Decode the membership entry at log index `index`, or raise `MessageError`."""
     return _configuration(index, command[1:])
 
 
 def check_command(command: bytes, entry_bytes_max: int) -> None:
-    """Refuse every log entry that is not one of ours, nor a NO_OP: pysyncobj would unpickle it."""
+    """Raise `MessageError` for a log entry that is malformed, too large or of a type that pysyncobj would unpickle."""
     if command[:1] == ENTRY_OWN:
         if len(command) > entry_bytes_max + 1:
-            raise MessageError(f"an entry of {len(command)} bytes is over the limit")
+            raise MessageError(
+                f"a log entry of {len(command) - 1} bytes is over the limit of {entry_bytes_max}"
+            )
     elif command[:1] == ENTRY_ADMIT:
         parse_admission(command)
     elif command[:1] == ENTRY_MEMBERS:
         parse_members(0, command)
     elif command != ENTRY_NO_OP:
-        raise MessageError("a log entry of an unknown type")
+        raise MessageError(f"log entry has the unknown type {command[:1]!r}")
 
 
 def _exactly(fields: list[Any], count: int) -> Sequence[int]:
     if len(fields) != count:
-        raise MessageError(f"expected {count} fields, got {len(fields)}")
+        raise MessageError(f"expected {count} message fields, got {len(fields)}")
     return _numbers(fields)
 
 
 def _numbers(fields: Sequence[Any]) -> Sequence[int]:
     for value in fields:
         if type(value) is not int or not 0 <= value < NUMBER_MAX:
-            raise MessageError("a number is missing or out of range")
+            raise MessageError("a numeric message field is not an integer or is out of range")
     return fields

@@ -1,11 +1,10 @@
-"""pysyncobj behind its seams: the one module that imports it.
+"""The adapter around pysyncobj, and the only product module that imports it or names its private members.
 
-Rule: nothing here decides. `Raft` is the library's node; methods that are unsound or not needed are replaced. `Port` is its
-transport and passes everything to the kernel. `check_seams` explains in a sentence if the installed library is not the expected
-one.
+`Raft` subclasses the library's node and overrides the methods that are unsafe or unused. `Port` is its transport and
+passes every message to the kernel. docs/internals/engine.md lists each private member.
 
-pysyncobj keeps its state in name-mangled attributes. They are virtual: `self.__x` inside the library is `_SyncObj__x`, which a
-subclass can replace. `Raft` gives those that the kernel uses readable names.
+pysyncobj keeps its state in name-mangled attributes: `self.__x` in the library is `_SyncObj__x`, which a subclass can
+override. `Raft` gives readable aliases to those that the kernel uses.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ if TYPE_CHECKING:
 LIBRARY_VERSION = "0.3.17"
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
-"""pysyncobj's names for what a node is."""
+"""The numbers that pysyncobj uses for the three Raft roles."""
 
 NEVER = 10**9
-"""Seconds or entries after which compaction would begin; it never does, see `Raft`."""
+"""A threshold in seconds or entries that is high enough to disable pysyncobj's own compaction."""
 
 MODULE_SEAMS = (
     "createJournal",
@@ -55,27 +54,15 @@ METHOD_SEAMS = (
     "doTick",
 )
 ATTRIBUTE_SEAMS = (
-    "_SyncObj__connectedNodes",
-    "_SyncObj__lastResponseTime",
-    "_SyncObj__newAppendEntriesTime",
     "_SyncObj__numOneSecondDumps",
-    "_SyncObj__otherNodes",
-    "_SyncObj__raftCommitIndex",
-    "_SyncObj__raftCurrentTerm",
-    "_SyncObj__raftElectionDeadline",
-    "_SyncObj__raftLastApplied",
-    "_SyncObj__raftLeader",
     "_SyncObj__raftLog",
-    "_SyncObj__raftMatchIndex",
-    "_SyncObj__raftNextIndex",
-    "_SyncObj__raftState",
-    "_SyncObj__readonlyNodes",
     "_SyncObj__serializer",
+    "_SyncObj__transport",
 )
 
 
 def check_seams() -> None:
-    """Raise `EngineFailure` unless pysyncobj is the version, and has the insides, that are used."""
+    """Raise `EngineFailure` unless pysyncobj has the pinned version and the expected private members."""
     if VERSION != LIBRARY_VERSION:
         raise EngineFailure(
             f"pysyncobj {VERSION} is installed, but the engine needs exactly {LIBRARY_VERSION}; "
@@ -96,28 +83,32 @@ def _refuse_missing(missing: Sequence[str]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Callbacks:
-    """What the kernel does for the library."""
+    """The kernel functions that the pysyncobj subclass calls."""
 
     send: Callable[[str, dict[str, Any]], None]
-    """A message to a peer."""
+    """Callback that sends a pysyncobj message to a peer."""
     election_timeout: Callable[[], float]
-    """In seconds. Already called while `Raft` is made."""
+    """Callback that returns an election timeout in seconds; first called from the library's constructor."""
     may_start_election: Callable[[], bool]
-    """Asked when the deadline has passed."""
+    """Callback that permits an election once the election deadline has passed."""
     became_leader: Callable[[], None]
     propose: Callable[[], None]
-    """Append what the host has."""
+    """Callback that appends the host's pending entries to the log."""
     apply_committed: Callable[[], None]
 
 
 class Peer(int, Node):  # type: ignore[misc]  # pysyncobj ships no types
-    """A node that is the number of its place in the sorted cluster: sets of nodes keep one order in every process, whatever
-    PYTHONHASHSEED says, and the library's many dictionaries of nodes compare and hash without a call of Python."""
+    """A pysyncobj node identifier that hashes and compares as a small integer.
+
+    Sets of nodes therefore have the same order in every process, regardless of PYTHONHASHSEED, and dictionary lookups
+    are fast.
+    """
 
     id = property(attrgetter("_id"))
 
     def __new__(cls, name: str, place: int) -> Self:
-        return int.__new__(cls, place + 1)  # never 0, which would count as no node
+        """Create the identifier from the node's position in the sorted member list."""
+        return int.__new__(cls, place + 1)  # never 0, which is falsy like a missing node
 
     def __init__(self, name: str, place: int) -> None:
         Node.__init__(self, name)
@@ -126,7 +117,7 @@ class Peer(int, Node):  # type: ignore[misc]  # pysyncobj ships no types
 
 
 class Port(Transport):  # type: ignore[misc]  # pysyncobj ships no types
-    """pysyncobj's transport: all it sends goes to the kernel. Peers are named."""
+    """A pysyncobj transport that exchanges messages with the kernel instead of sockets."""
 
     def __init__(self, send: Callable[[str, dict[str, Any]], None], peers: dict[str, Peer]) -> None:
         super().__init__(None, None, [])
@@ -134,24 +125,25 @@ class Port(Transport):  # type: ignore[misc]  # pysyncobj ships no types
         self._peers = peers
 
     def send(self, node: Peer, message: dict[str, Any]) -> bool:
+        """Pass an outgoing pysyncobj message to the kernel."""
         self._send(node.id, message)
         return True
 
     def deliver(self, peer: str, message: dict[str, Any]) -> None:
-        """Give the library a message that the shield has let through."""
+        """Pass a filtered incoming message to pysyncobj."""
         self._onMessageReceived(self._peers[peer], message)
 
     def connected(self, peer: str) -> None:
-        """The library may send to the peer."""
+        """Mark a peer as connected, so that pysyncobj sends to it."""
         self._onNodeConnected(self._peers[peer])
 
     def disconnected(self, peer: str) -> None:
-        """The library may not send to the peer."""
+        """Mark a peer as disconnected, so that pysyncobj stops sending to it."""
         self._onNodeDisconnected(self._peers[peer])
 
 
 class _NoPoller:
-    """The driver reads sockets itself."""
+    """A no-op replacement for pysyncobj's socket poller; the event loop reads the sockets."""
 
     def subscribe(self, *_: object) -> None: ...
     def unsubscribe(self, *_: object) -> None: ...
@@ -159,9 +151,11 @@ class _NoPoller:
 
 
 class _NoSnapshots:
-    """Stands for the library's serializer, whole: it would pickle, and it clears journals (D1). It never
-    has anything to send; the library then says so to the peer, which the kernel takes as the sign that
-    the peer needs a snapshot."""
+    """A no-op replacement for pysyncobj's snapshot serializer, which pickles and can clear the journal.
+
+    With no data to send, the library emits an empty snapshot message. The kernel takes that as the signal that the peer
+    needs a snapshot.
+    """
 
     def checkSerializing(self) -> tuple[int, None]:
         return 0, None
@@ -185,69 +179,71 @@ _NAMES = {
     "voters": "otherNodes",
     "learners": "readonlyNodes",
 }
-"""What `Raft` calls the attributes that the library keeps to itself."""
+"""Readable aliases for pysyncobj's private attributes."""
 
 
 class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
-    """The library's node. Make it with `open_raft`."""
+    """Subclass of pysyncobj's node with the unsafe methods overridden, created by `open_raft`."""
 
-    # A slot may have two names. So both sides read and write the same value, without a call of Python.
+    # Each slot also gets its alias as a second name, which is faster than a property.
     __slots__ = tuple(f"_SyncObj__{name}" for name in _NAMES.values())
 
     state: int
-    """FOLLOWER, CANDIDATE or LEADER."""
+    """This node's Raft role: FOLLOWER, CANDIDATE or LEADER."""
     term: int
     leader_node: Peer | None
-    """The leader of the present term, as far as is known."""
+    """The leader of the current term, or None if unknown."""
     commit_index: int
     last_applied: int
     election_deadline: float
     match_index: dict[Peer, int]
-    """Of a leader: up to where each peer has acknowledged the log in this term."""
+    """The last log index that each peer has acknowledged to this leader in this term."""
     next_index: dict[Peer, int]
-    """Of a leader: the entry that each peer is sent next."""
+    """The index of the next entry that this leader sends to each peer."""
     heard_at: dict[Peer, float]
-    """Of a leader: when each peer answered last."""
+    """For each peer, the time at which this leader sent the latest message that the peer responded to."""
     heartbeat_at: float
-    """When a leader sends its next appends, at the latest."""
+    """The time of the leader's next heartbeat."""
     connected: set[Peer]
-    """The nodes that may be sent something."""
+    """The peers that pysyncobj may send to."""
     voters: set[Peer]
-    """The other nodes that are counted."""
+    """The other nodes that count towards a quorum."""
     learners: set[Peer]
-    """Those that get the log, and are not."""
+    """The nodes that receive the log but do not count towards a quorum."""
 
     def __init__(self, callbacks: Callbacks, node: Peer, peers: dict[str, Peer], conf: Any) -> None:
         self._callbacks = callbacks
         port = Port(callbacks.send, peers)
-        self.heartbeat_at = 0.0  # the constructor looks at every attribute before it makes this one
+        self.heartbeat_at = (
+            0.0  # the library's constructor reads all attributes before setting this
+        )
         super().__init__(node, list(peers.values()), conf=conf, transport=port)
-        _refuse_missing([name for name in ATTRIBUTE_SEAMS if not hasattr(self, name)])
+        _refuse_missing(
+            [name for name in (*ATTRIBUTE_SEAMS, *Raft.__slots__) if not hasattr(self, name)]
+        )
         self._SyncObj__serializer = _NoSnapshots()
-        # Entries that a journal says are committed, but does not have, would be committed again
-        # by this node alone, as a leader (D7).
+        # With a stored commit index beyond the log, this node would commit new entries without a quorum (D7).
         self.commit_index = min(self.commit_index, self._SyncObj__raftLog[-1][1])
-        # The driver has a timer of its own; the library's would catch up one call a tick after a
-        # suspend of hours.
+        # The scheduler runs the journal's timer. After a long suspend, the library's would fire on every tick.
         self._SyncObj__numOneSecondDumps = float("inf")
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads the present term, as far as it knows."""
+        """Whether this node believes it is the leader."""
         return self.state == LEADER
 
     @property
     def leader(self) -> str | None:
-        """The name of the leader."""
+        """The leader's name, or None if no leader is known."""
         node = self.leader_node
         return None if node is None else str(node.id)
 
     def replicate_soon(self) -> None:
-        """A leader sends appends in the next tick."""
+        """Make the leader send appends in the next tick."""
         self.heartbeat_at = 0.0
 
     def send_appends(self) -> None:
-        """A leader sends each connected peer what it needs, now."""
+        """Send each connected follower its missing entries, or a heartbeat, now."""
         self._SyncObj__sendAppendEntries()
 
     def _SyncObj__generateRaftTimeout(self) -> float:
@@ -261,40 +257,37 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         self._callbacks.became_leader()
 
     def _checkCommandsToApply(self) -> None:
-        """Stamp and append in one step (D35): the library's queue would forward what is stale."""
+        """Append the host's entries directly, because the library's queue could forward stale timestamps (D35)."""
         self._callbacks.propose()
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Each entry once, whatever its apply does (D12, D13): the library counts an entry as
-        applied only afterwards, so that an exception makes it apply the entry again."""
+        """Apply committed entries through the kernel, because the library repeats one that raises (D12, D13)."""
         self._callbacks.apply_committed()
-        return False  # the kernel knows when followers have to hear of the new commit index
+        return False  # the kernel decides when to send the new commit index
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-        raise EngineFailure("pysyncobj tried to unpickle a log entry; the engine is misassembled")
+        raise EngineFailure("pysyncobj tried to unpickle a log entry; this is a bug in Holdfast")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
-        raise EngineFailure("pysyncobj tried to load a dump; the engine is misassembled")
+        raise EngineFailure("pysyncobj tried to load its own snapshot; this is a bug in Holdfast")
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """No compaction by the library: see compaction.py."""
+        """Disable the library's log compaction, which `snapshot.compaction` replaces."""
 
     def _applyCommand(self, *_: object) -> None:
-        raise EngineFailure("a command was put into pysyncobj's queue; the engine is misassembled")
+        raise EngineFailure("a command was put into pysyncobj's queue; this is a bug in Holdfast")
 
     def _SyncObj__getEntries(
         self, fromIDx: int | None, count: int | None = None, maxSizeBytes: int | None = None
     ) -> list[tuple[bytes, int, int]]:
-        """As the library's, but a batch is bounded in entries, and not cut from a copy of the
-        whole rest of the log."""
+        """Return a batch of log entries, bounded in count and size, without copying the rest of the log."""
         if maxSizeBytes is None:
             entries: list[tuple[bytes, int, int]] = super()._SyncObj__getEntries(fromIDx, count)
             return entries
         batch: list[tuple[bytes, int, int]] = []
         size = 0
         for entry in super()._SyncObj__getEntries(fromIDx, count or ENTRIES_PER_APPEND_MAX):
-            # Always one, so that the library makes progress; never two that pass the limit, or
-            # the batch would be larger than the library's own rule allows.
+            # Include the entry that reaches the size limit, as the library does, so that a batch is never empty.
             batch.append(entry)
             size += len(entry[0])
             if size >= maxSizeBytes:
@@ -302,9 +295,11 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         return batch
 
     def reconfigure(self, voters: set[Peer], others: set[Peer]) -> None:
-        """From now on the library counts these voters beside this node. `others` get the log, and count for nothing: the library
-        calls them readonly nodes. Its own way of changing members stays off: it lets a newcomer vote at once, and two changes
-        overlap."""
+        """Set the other voters, and the learners (`others`), which pysyncobj calls readonly nodes.
+
+        The library's own membership changes stay disabled: they let a new node vote immediately, and let two changes
+        overlap.
+        """
         new = (voters | others) - (self.voters | self.learners)
         for node in new:
             self.next_index[node] = int(self._SyncObj__raftLog[-1][1]) + 1
@@ -313,12 +308,12 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         self.voters, self.learners = voters, others
 
     def continue_from(self, index: int) -> None:
-        """The state after entry `index` was given to the host otherwise: from a snapshot (D33)."""
+        """Advance the commit and applied indices to the last entry of a restored snapshot."""
         self.last_applied = max(self.last_applied, index)
         self.commit_index = max(self.commit_index, index)
 
     def append_command(self, command: bytes) -> int:
-        """Append an entry of any of our types, and give its index. Only for a leader."""
+        """Append an entry to the leader's log, and return its index."""
         log = self._SyncObj__raftLog
         index = int(log[-1][1]) + 1
         log.add(command, index, self._SyncObj__raftCurrentTerm)
@@ -340,8 +335,11 @@ def open_raft(
     election_s: tuple[float, float],
     append_bytes: int,
 ) -> tuple[Raft, Port, dict[str, Peer]]:
-    """Make the library's node on `journal`. Its constructor has no hooks for these things, so the
-    module's names are replaced while it runs."""
+    """Create the pysyncobj node on `journal`, and return it with its transport and its peers.
+
+    The library's constructor has no parameters for the journal, the poller or the clock, so those module globals are
+    patched while it runs.
+    """
     check_seams()
     conf = library.SyncObjConf(
         autoTick=False,
@@ -349,7 +347,7 @@ def open_raft(
         appendEntriesPeriod=heartbeat_s,
         raftMinTimeout=election_s[0],
         raftMaxTimeout=election_s[1],
-        # A leader that hears no majority for an election time is one no longer (D20).
+        # A leader steps down after one election timeout without responses from a quorum (D20).
         leaderFallbackTimeout=election_s[1],
         connectionTimeout=election_s[1],
         appendEntriesBatchSizeBytes=append_bytes,
@@ -374,6 +372,9 @@ def open_raft(
 
 
 def set_clock(clock: Callable[[], float]) -> None:
-    """The library reads time through a name in its module, which several kernels in one process
-    share (simulators): each sets its own clock before it calls in. One thread, so this is sound."""
+    """Replace pysyncobj's module-level clock.
+
+    Kernels in one process (in the simulator) share that global, so each sets its clock before it calls the library.
+    This is safe because they all run on one thread.
+    """
     library.monotonicTime = clock

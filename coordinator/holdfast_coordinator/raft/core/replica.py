@@ -1,8 +1,4 @@
-"""State that the parts of the kernel share: pysyncobj's node, the log, the connected peers, and the messages to be sent.
-
-Rule: nothing is decided here. Each part (election, replication, ...) has its own state. State that several of them need is in
-this object, so that they need not know each other.
-"""
+"""State shared by the Raft kernel's components, so that they need not refer to each other."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, overload
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
 from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
@@ -29,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class JournalPort(Protocol):
-    """The part of the journal that the kernel uses, beyond what pysyncobj does."""
+    """The journal operations that the kernel calls directly."""
 
     def __len__(self) -> int: ...
     @overload
@@ -38,15 +34,19 @@ class JournalPort(Protocol):
     def __getitem__(self, positions: slice, /) -> list[tuple[bytes, int, int]]: ...
 
     @property
-    def durable_index(self) -> int: ...
+    def durable_index(self) -> int:
+        """The index of the last entry that is synced to disk."""
 
-    def sync(self) -> None: ...
-    def deleteEntriesTo(self, entryTo: int, /) -> None: ...
+    def sync(self) -> None:
+        """Make all journal changes durable."""
+
+    def deleteEntriesTo(self, entryTo: int, /) -> None:
+        """Delete the first `entryTo` entries of the log."""
 
 
 @dataclass(frozen=True, slots=True)
 class KernelConfig:
-    """Numbers of one node. Times in seconds."""
+    """Names, timeouts (in seconds) and limits of one Raft node."""
 
     node: str
     peers: tuple[str, ...]
@@ -55,33 +55,33 @@ class KernelConfig:
     max_entry_bytes: int = 512 * 1024
     max_uncommitted_entries: int = 1024
     places: tuple[Member, ...] = ()
-    """Where nodes are, as cluster.yml says."""
+    """The nodes listed in cluster.yml, with their addresses."""
     epoch: int = 0
-    """Of that file."""
+    """The revision number of cluster.yml."""
 
 
 @dataclass(slots=True)
 class KernelStats:
-    """Counters since the start."""
+    """Election, snapshot and dropped-message counters since the node started."""
 
     leader_changes: int = 0
     elections: int = 0
-    """Elections in which this node was a candidate."""
+    """The number of elections in which this node was a candidate."""
     dropped: Counter[str] = field(default_factory=Counter)
-    """Messages not passed to pysyncobj, by reason."""
+    """Counts of discarded Raft messages, by reason."""
     snapshots_installed: int = 0
     snapshots_sent: int = 0
-    """Sent whole to a peer, which then had it."""
+    """The number of snapshot transfers that a follower has acknowledged."""
 
 
 class Replica:
-    """See the module's docstring. `clock` gives seconds."""
+    """One Raft node's shared state: the pysyncobj node, the log, the membership and outgoing messages."""
 
     raft: Raft
-    """pysyncobj's node. Set last, with `port` and `peers`: its constructor already asks for an election timeout."""
+    """The pysyncobj node; set last, with `port` and `peers`, because its constructor calls back into the kernel."""
     port: Port
     peers: dict[str, Peer]
-    """By name, as pysyncobj knows them: everybody with whom this node may be connected."""
+    """The pysyncobj identifier of every node that this node may connect to, by name."""
 
     def __init__(
         self,
@@ -99,64 +99,70 @@ class Replica:
         self.rng = rng
         self.stats = KernelStats()
         self.configuration: Configuration = founders([config.node, *config.peers])
-        """Who belongs to the cluster, as the end of the log says it. `membership` keeps it."""
+        """The latest cluster membership in the log, committed or not."""
         self.electorate = Electorate(config.node, self.configuration.voters)
-        """Who votes, by the same."""
+        """The voters of the latest cluster membership."""
         self.connected: set[str] = set()
         self.outbox: list[tuple[str, Message]] = []
-        """What is sent after the next sync of the journal: everything but appends."""
+        """Messages to send after the next journal sync; appends are queued separately."""
         self.stamp = 0
-        """Of the last append, offer or piece of a snapshot that was made."""
+        """Timestamp of the latest append, snapshot offer or snapshot chunk that this node created."""
         self.bytes_since_snapshot = 0
-        """Of the entries applied since the newest snapshot; a reason to take the next one."""
+        """The total size of the entries applied since the newest snapshot."""
 
     def know(self, names: Iterable[str]) -> None:
-        """This node may be connected with these."""
+        """Create pysyncobj identifiers for the peers that have none yet."""
         for name in sorted(set(names) - self.peers.keys()):
             self.peers[name] = Peer(name, len(self.peers) + 1)
 
     def send(self, peer: str, message: Message) -> None:
-        """Send it after the next sync of the journal."""
+        """Queue a message to be sent after the next journal sync."""
         self.outbox.append((peer, message))
 
     def drop(self, reason: str) -> None:
-        """Count a message that is ignored."""
+        """Count a discarded message under `reason`, which is a metric label."""
         self.stats.dropped[reason] += 1
 
     def append(self, command: bytes) -> int:
-        """A leader appends an entry of its own, and gives its index. It is on disk when this returns: a leader whose vote decides
-        alone would else commit it before it is (D5)."""
+        """Append an internal entry to the leader's log, sync it to disk, and return its index.
+
+        Without the sync, a leader that is the only voter would commit the entry before it is durable (D5).
+        """
         index = self.raft.append_command(command)
         self.journal.sync()
         self.raft.replicate_soon()
         return index
 
     def is_withheld(self, peer: str, index: int) -> bool:
-        """Whether a leader keeps this entry, and what is behind it, from the peer (`membership`): it removes that peer, and is not
-        committed."""
+        """Return whether entry `index` must be withheld from a peer until that peer's removal is committed."""
         removal = self.configuration
         return self.raft.commit_index < removal.index <= index and peer not in removal.names
 
     def new_stamp(self) -> int:
-        """Microseconds, strictly rising, so that an answer tells which message it belongs to."""
+        """Return a strictly increasing timestamp in microseconds, which links a response to its request."""
         self.stamp = max(self.stamp + 1, int(self.clock() * 1_000_000))
         return self.stamp
 
     def heard_since(self, instant: float) -> list[str]:
-        """Of a leader: the peers whose latest answer is about something that was sent after this."""
+        """Return the peers that have responded to a message that this leader sent after `instant`."""
         heard_at = self.raft.heard_at
         return [name for name, peer in self.peers.items() if heard_at.get(peer, 0.0) > instant]
 
     def has_entry(self, index: int, term: int) -> bool:
-        """Whether the log agrees with a leader's up to this entry of that leader's."""
+        """Return whether the local log matches the leader's up to the entry with this index and term."""
         if index <= self.raft.commit_index:
             return True
         log = self.journal
-        return index <= shield.last_index(log) and shield.term_at(log, index) == term
+        return (
+            index <= message_filter.last_index(log) and message_filter.term_at(log, index) == term
+        )
 
     def adopt_term(self, peer: str, term: int) -> None:
-        """Follow a higher term, without a vote. pysyncobj learns of a term only from requests and appends, so
-        this is a request for a vote that no log can satisfy."""
+        """Move to a higher term as a follower, without casting a vote.
+
+        pysyncobj learns terms only from vote requests and appends, so this delivers a vote request that no log can
+        satisfy.
+        """
         if term <= self.raft.term:
             return self.drop("notice of an older term")
         stale = {"last_log_index": 0, "last_log_term": -1}

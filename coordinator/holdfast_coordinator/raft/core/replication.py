@@ -1,13 +1,12 @@
-"""Replication, the leader's side: propose entries, send appends or a snapshot, take in acknowledgements.
+"""The leader's side of log replication: proposals, appends, acknowledgements and snapshot offers.
 
-pysyncobj decides what each peer needs and what is committed. Here is what it lacks:
+pysyncobj decides which entries each peer needs and which are committed. This module adds:
 
-* Flow control: nothing more is sent to a peer whose connection is full, that got its share of this tick, or that needs a snapshot.
-* An acknowledgement counts only in the term in which it was made, only for what was sent, and only from a data
-  directory that belongs to the cluster (D3, D20, D37).
-* Entries are taken from the host in the step that appends them (D35).
-
-Not known here: what a follower does with an append (`follower`), or with a snapshot (`install_snapshot`).
+* Flow control: sending pauses for a peer that has a full buffer, has used its budget for this tick, or needs a
+  snapshot.
+* An acknowledgement counts only in its own term, only for entries that were sent, and only from an admitted data
+  directory (D3, D20, D37).
+* An entry is taken from the host in the same step that appends it (D35).
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_OWN,
     Ack,
@@ -34,16 +33,21 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 REPLICATION_BYTES_PER_TICK = 4 * 2**20
-"""What may be queued for one peer in one tick. A peer that is far behind gets the rest when this
-much has left, instead of its whole backlog in memory at once."""
+"""Maximum bytes queued for one peer per tick, so that a lagging peer's backlog is not in memory at once."""
 
 COMMIT_TOLD_WITHIN_SECONDS = 0.01
-"""Several times what a caller on the same network needs to ask again, also on a slow disk. Only those who watch events at another
-node wait for it."""
+"""Maximum time that the leader delays a commit notification in order to combine it with the next append.
+
+This is several times what a nearby client needs for its next request, even on a slow disk. Only clients that watch
+events on a follower notice the delay.
+"""
 
 
 class Replication:
-    """`snapshots`: None if none are kept."""
+    """The leader's component that proposes entries, paces appends and validates acknowledgements.
+
+    `snapshots` is None if the node keeps no snapshots.
+    """
 
     def __init__(
         self,
@@ -58,31 +62,31 @@ class Replication:
         self._snapshots = (
             None if snapshots is None else SnapshotSender(snapshots, replica.config.heartbeat_s)
         )
-        self.appends: list[tuple[str, Append]] = []
+        self._appends: list[tuple[str, Append]] = []
         self._append_bytes: Counter[str] = Counter()
-        self.paused: set[str] = set()
-        """They got their share of this tick."""
+        self._paused: set[str] = set()
+        """Peers that have used their replication budget for this tick."""
         self._blocked: set[str] = set()
-        """Their connections are full."""
-        self.behind: set[str] = set()
-        """They need a snapshot, or an entry that is not committed is kept from them."""
+        """Peers whose send buffers are full."""
+        self._deferred: set[str] = set()
+        """Peers that wait for a snapshot, or for the commit of their own removal."""
         self._reset_stamp: dict[str, int] = {}
         self.tells_commit_by = float("inf")
-        """When the leader says, at the latest, what it has committed and not told yet."""
+        """The time by which the leader must send its new commit index to the followers."""
         self.tells_commit = False
-        """Whether it does so in this tick: it committed it in an earlier one."""
+        """Whether this tick must send the followers a commit index that advanced in an earlier tick."""
         self._awaited_at: Collection[str] = ()
-        """The peers at which callers wait for what was committed since the last append."""
+        """Peers at which clients wait for entries committed since the last append."""
 
     # Appends.
 
     def send_append(self, peer: str, message: dict[str, Any]) -> None:
-        """pysyncobj replicates entries, or sends a heartbeat."""
+        """Queue an append or heartbeat from pysyncobj, subject to flow control."""
         entries, replica = message["entries"], self._replica
         if entries and replica.is_withheld(peer, entries[-1][1]):
             entries = [entry for entry in entries if not replica.is_withheld(peer, entry[1])]
             replica.raft.next_index[replica.peers[peer]] = replica.configuration.index
-            self.behind.add(peer)
+            self._deferred.add(peer)
             replica.port.disconnected(peer)
         append = Append(
             message["term"],
@@ -92,39 +96,38 @@ class Replication:
             replica.new_stamp(),
             tuple([(term, command) for command, _, term in entries]),
         )
-        self.appends.append((peer, append))
+        self._appends.append((peer, append))
         self._append_bytes[peer] += sum([len(entry[0]) for entry in entries])
         if self._append_bytes[peer] > REPLICATION_BYTES_PER_TICK:
-            # The library goes on filling the queue as long as it takes the peer for connected.
-            self.paused.add(peer)
+            # pysyncobj keeps queueing appends for as long as it considers the peer connected.
+            self._paused.add(peer)
             replica.port.disconnected(peer)
 
     def take_appends(self) -> list[tuple[str, Append]]:
-        """What is to be sent now; the peers that got their share may have the next one."""
-        appends, self.appends = self.appends, []
+        """Return and clear the queued appends, and reset each peer's replication budget."""
+        appends, self._appends = self._appends, []
         self._append_bytes.clear()
         return appends
 
     def resume_paused(self) -> None:
-        """After the appends have left."""
+        """Resume replication to the peers paused in this tick, after their appends were sent."""
         replica = self._replica
-        for peer in self.paused - self._blocked:
+        for peer in self._paused - self._blocked:
             replica.port.connected(peer)
             replica.raft.replicate_soon()
-        self.paused.clear()
-        for peer in self.behind - self._blocked:
-            # No sooner than the next heartbeat or proposal: until the snapshot is there, nothing else
-            # can be sent to it.
+        self._paused.clear()
+        for peer in self._deferred - self._blocked:
+            # Wait for the next heartbeat or proposal: the peer can accept no entries yet.
             replica.port.connected(peer)
-        self.behind.clear()
+        self._deferred.clear()
 
     def block(self, peer: str) -> None:
-        """The connection's buffer is full: nothing is replicated to the peer until it has room."""
+        """Pause replication to a peer whose send buffer is full."""
         self._blocked.add(peer)
         self._replica.port.disconnected(peer)
 
     def unblock(self, peer: str) -> bool:
-        """The connection has room again. False: it was not full."""
+        """Resume replication to a peer whose send buffer has drained; return False if it was not blocked."""
         if peer not in self._blocked:
             return False
         self._blocked.discard(peer)
@@ -133,63 +136,65 @@ class Replication:
         return True
 
     def peer_disconnected(self, peer: str) -> None:
-        """What was queued for it is void."""
-        for peers in (self.paused, self._blocked, self.behind):
+        """Discard a disconnected peer's queued appends, snapshot transfer and flow control state."""
+        for peers in (self._paused, self._blocked, self._deferred):
             peers.discard(peer)
         if self._snapshots is not None:
             self._snapshots.cancel(peer)
-        self.appends = [item for item in self.appends if item[0] != peer]
+        self._appends = [item for item in self._appends if item[0] != peer]
 
     # Acknowledgements.
 
     def on_ack(self, peer: str, ack: Ack) -> None:
-        """A follower has everything up to an entry on its disk; or it names where to go on."""
+        """Validate a follower's acknowledgement, pass it to pysyncobj, and backtrack if the append was rejected."""
         replica, raft = self._replica, self._replica.raft
         if ack.term > raft.term:
             return replica.adopt_term(peer, ack.term)
         if ack.term < raft.term or not raft.is_leader:
             return replica.drop("ack of an older term")
-        last_index = shield.last_index(replica.journal)
+        last_index = message_filter.last_index(replica.journal)
         if ack.stamp > replica.stamp or (ack.success and ack.next_index > last_index + 1):
             return replica.drop("ack of what was never sent")
         node, next_index, heard_at = replica.peers[peer], raft.next_index, raft.heard_at
         match_index = raft.match_index[node]
-        # One gap makes a follower answer every append behind it with a reset. The first one moves
-        # the leader back; the others are about appends from before that and say nothing new.
+        # After a gap, a follower rejects every append in flight. Only the first rejection moves the leader back.
         reset = ack.reset and ack.stamp > self._reset_stamp.get(peer, -1)
         counts = self._admission.counts(peer, ack.next_index - 1 if ack.success else match_index)
         if ack.success and not counts:
-            # It goes on receiving appends, but neither commits nor keeps this leader in its place (D37).
+            # The peer keeps receiving appends, but counts towards neither commits nor the leader's lease (D37).
             next_index[node] = max(next_index[node], ack.next_index)
             return self.has_up_to(peer, ack.next_index - 1)
-        went_on_to, heard_before = next_index[node], heard_at[node]
+        next_before, heard_before = next_index[node], heard_at[node]
         message = {"next_node_idx": ack.next_index, "reset": False, "success": ack.success}
         replica.port.deliver(peer, {"type": "next_node_idx", **message})
-        # The library goes back to the acknowledged entry under the appends that are on their way.
-        next_index[node] = max(went_on_to, next_index[node])
-        # It also takes any answer for fresh news, even one that lay in a buffer for minutes (D20).
-        answered_at = ack.stamp / 1_000_000 if counts else heard_before
-        heard_at[node] = max(heard_before, answered_at)
+        # pysyncobj rewinds to the acknowledged entry, which would resend the appends in flight.
+        next_index[node] = max(next_before, next_index[node])
+        # pysyncobj also treats every response as fresh, even one that was buffered for minutes (D20).
+        sent_at = ack.stamp / 1_000_000 if counts else heard_before
+        heard_at[node] = max(heard_before, sent_at)
         if ack.success:
             self.has_up_to(peer, ack.next_index - 1)
         if reset:
             self._reset_stamp[peer] = replica.stamp
             matches = raft.match_index[node]
-            next_index[node] = shield.next_index_after_reset(ack, matches, last_index)
+            next_index[node] = message_filter.next_index_after_reset(ack, matches, last_index)
             raft.replicate_soon()
         return None
 
     def became_leader(self) -> None:
-        """Resets of an earlier term say nothing about this one."""
+        """Forget the append rejections of earlier terms when this node becomes leader."""
         self._reset_stamp.clear()
 
     # Snapshots, for peers whose next entry the log no longer has.
 
     def offer_snapshot(self, peer: str) -> None:
-        """The log begins behind what the peer needs. pysyncobj would say so again and again in one tick, as long as it
-        takes the peer for connected."""
+        """Offer a snapshot to a peer whose next entry was compacted away.
+
+        The peer is marked as disconnected for the rest of the tick; otherwise pysyncobj would repeat the request in a
+        loop.
+        """
         replica = self._replica
-        self.behind.add(peer)
+        self._deferred.add(peer)
         replica.port.disconnected(peer)
         if self._snapshots is None:
             return replica.drop("outgoing")
@@ -204,42 +209,42 @@ class Replication:
             replica.send(peer, offer)
         return None
 
-    def on_snapshot_answer(self, peer: str, answer: SnapshotAnswer) -> None:
-        """The peer has so much of the snapshot: send the next pieces."""
+    def on_snapshot_answer(self, peer: str, response: SnapshotAnswer) -> None:
+        """Handle a follower's snapshot progress report by sending the next chunks."""
         replica, raft = self._replica, self._replica.raft
-        if answer.term > raft.term:
-            return replica.adopt_term(peer, answer.term)
-        if answer.term < raft.term or not raft.is_leader or self._snapshots is None:
+        if response.term > raft.term:
+            return replica.adopt_term(peer, response.term)
+        if response.term < raft.term or not raft.is_leader or self._snapshots is None:
             return replica.drop("answer about a snapshot of an older term")
-        if answer.stamp > replica.stamp:
+        if response.stamp > replica.stamp:
             return replica.drop("ack of what was never sent")
-        # The peer is there, although it acknowledges nothing yet (D20).
+        # The peer is alive, although it acknowledges nothing yet (D20).
         node = replica.peers[peer]
         if self._admission.counts(peer, raft.match_index[node]):
-            raft.heard_at[node] = max(raft.heard_at[node], answer.stamp / 1_000_000)
+            raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
         for chunk in self._snapshots.answered(
-            peer, answer, term=raft.term, new_stamp=replica.new_stamp
+            peer, response, term=raft.term, new_stamp=replica.new_stamp
         ):
             replica.send(peer, chunk)
         return None
 
     def cancel_snapshots(self) -> None:
-        """Offers are of one leader in one term."""
+        """Cancel all outgoing snapshot transfers, which are valid for only one leader and term."""
         if self._snapshots is not None:
             self._snapshots.close()
 
     def has_up_to(self, peer: str, index: int) -> None:
-        """The peer's log reaches up to `index`: it may have been a snapshot that brought it there."""
+        """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot."""
         if self._snapshots is not None and self._snapshots.acknowledged(peer, index):
             self._replica.stats.snapshots_sent += 1
 
     # Proposals, and the commit index.
 
     def propose(self) -> None:
-        """A leader takes what the host has, stamped now, and appends it in the same step (D35); and sends it."""
+        """Append the host's pending entries to the leader's log, and replicate them."""
         replica, raft = self._replica, self._replica.raft
         config = replica.config
-        last = last_before = shield.last_index(replica.journal)
+        last = last_before = message_filter.last_index(replica.journal)
         limit = raft.commit_index + config.max_uncommitted_entries
         while last < limit and not self._transfer.is_under_way:
             payload = replica.host.next_batch(raft.term)
@@ -259,24 +264,27 @@ class Replication:
         self._awaited_at = ()
 
     def _tell_commit(self) -> None:
-        """To those who wait for it, if they were sent all of the log."""
+        """Send the commit index to the up-to-date peers at which clients are waiting."""
         replica, raft = self._replica, self._replica.raft
         _, last, last_term = replica.journal[-1]
         append = Append(raft.term, raft.commit_index, last, last_term, replica.new_stamp(), ())
         for name in sorted(self._awaited_at):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:
-                self.appends.append((name, append))
+                self._appends.append((name, append))
         self.tells_commit_by = replica.clock() + COMMIT_TOLD_WITHIN_SECONDS
 
     def committed(self, awaited_at: Collection[str]) -> None:
-        """Entries were committed and applied, of which the followers do not know yet. A caller who was answered often asks again
-        right away, so a leader waits a moment for what it proposes then, which says it too: half of the frames, and of the rounds
-        of its peers. Only those at which callers wait are told in this round, or all in the next one if this one is over."""
+        """Schedule the notification of followers about newly committed entries.
+
+        A client often sends its next request right after a response, so the leader briefly waits for the next append,
+        which carries the commit index anyway. That halves the messages. The peers in `awaited_at` have waiting clients
+        and are notified in this round; if the round is already over, all peers are notified in the next.
+        """
         self._awaited_at = awaited_at
         by = self._replica.clock() + (0.0 if awaited_at else COMMIT_TOLD_WITHIN_SECONDS)
         self.tells_commit_by = min(self.tells_commit_by, by)
 
     def begin_tick(self) -> None:
-        """What was committed in an earlier tick is told in this one, if it is time."""
+        """Decide whether this tick must send a delayed commit notification."""
         self.tells_commit = self.tells_commit_by <= self._replica.clock()

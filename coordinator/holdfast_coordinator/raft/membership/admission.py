@@ -1,9 +1,7 @@
-"""Admission of a replaced disk: which data directory of each node counts, as far as the log says (D37).
+"""Admission of a node's new data directory through the Raft log, after a disk replacement.
 
-Rule: from the entry on, committed or not, the old directory is refused and its acknowledgements count for nothing; from the
-commit on the new one is accepted. `peers` keeps the book, and has the whole story.
-
-Not known here: the handshake, in which directories are compared (`transport`).
+Once the admission entry is appended, the old directory is refused and its acknowledgements no longer count. Once the
+entry is committed, the new directory is accepted (D37). `peers` stores the directory ids and explains the rules.
 """
 
 from __future__ import annotations
@@ -19,36 +17,43 @@ if TYPE_CHECKING:
 
 
 class Admission:
-    """Without a book every directory is accepted."""
+    """Component that tracks, from the log, which data directory may vote and acknowledge for each node.
+
+    Without a peer registry, every directory is accepted.
+    """
 
     def __init__(self, replica: Replica, book: PeerBook | None) -> None:
         self._replica = replica
         self._book = book
         self.to_disconnect: set[str] = set()
-        """Peers whose data directory was replaced: the driver closes their connections."""
+        """Removed or replaced peers whose connections the engine must close."""
 
     def may_vote(self, term: int) -> bool:
-        """Whether this node's vote counts in `term`."""
+        """Return whether this node may vote in `term`."""
         return self._book is None or self._book.may_vote(term)
 
     def counts(self, peer: str, index: int) -> bool:
-        """Whether a leader may count the peer's acknowledgement of everything up to `index`."""
+        """Return whether the peer's acknowledgement up to `index` counts towards a quorum."""
         return self._book is None or self._book.counts(peer, index, self._replica.raft.commit_index)
 
     def peer_connected(self, peer: str) -> None:
-        """Send it the committed admissions: it may have skipped the entries by a snapshot."""
+        """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
         if self._book is not None and (admitted := self._book.admissions()):
             self._replica.send(peer, Admissions(tuple(admitted)))
 
     def propose(self, node: str, directory: str) -> bool:
-        """Append the entry that gives `node` another data directory, unless it is on its way already. False: this node
-        does not lead, the node is connected with the directory that it has, or the members are being changed."""
+        """Append a log entry that admits a new data directory for `node`, unless one is already pending.
+
+        Returns:
+            False if this node is not the leader, `node` is connected or is not a member, or a membership change is in
+            progress.
+        """
         replica, raft = self._replica, self._replica.raft
         if self._book is None or not raft.is_leader or node in replica.connected:
             return False
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
-            return False  # a change of members is one of the same kind: never two at once
+            return False  # an admission counts as a membership change: only one at a time
         command = admission_command(node, directory)
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
@@ -57,8 +62,11 @@ class Admission:
         return True
 
     def appended(self, index: int, command: bytes) -> None:
-        """The log has an admission: from now on this node refuses the old directory. Should the entry be cut away
-        again, that stays so until the next start: refusing is always safe, and the operator asks again."""
+        """Start refusing a node's old data directory once the entry that replaces it is in the log.
+
+        If the entry is later truncated, the refusal lasts until the next restart. Refusing is always safe, and the
+        operator can retry.
+        """
         book = self._book
         if book is None:
             return
@@ -70,7 +78,7 @@ class Admission:
         self._retire(name)
 
     def committed(self, name: str, index: int, directory: str) -> None:
-        """An admission is committed, here or as a peer says: from now on the new directory is accepted."""
+        """Start accepting a node's new data directory once its admission is committed, and notify the peers."""
         book = self._book
         if book is None:
             return
@@ -84,8 +92,11 @@ class Admission:
             self._replica.send(peer, Admissions(tuple(book.admissions())))
 
     def learn(self, configuration: Configuration) -> None:
-        """What a configuration says of the directories of its members: each was admitted, or founded the cluster, before it was
-        written. Another one under the name of this node is the log's matter: that entry comes, or has come."""
+        """Record the data directory ids that a membership entry lists.
+
+        Each was admitted, or bootstrapped the cluster, before the entry was written. A different id under this node's
+        own name is skipped, because its admission entry deals with that case.
+        """
         book = self._book
         if book is None:
             return
@@ -100,13 +111,13 @@ class Admission:
                 book.learn_founder(member.name, member.directory)
 
     def caught_up(self) -> None:
-        """After each tick: an admitted node that has its own admission, committed, votes from the next term on."""
+        """Let this node vote from the next term on, once its log has committed the admission of its data directory."""
         if self._book is not None:
             raft = self._replica.raft
             self._book.caught_up(raft.commit_index, raft.term)
 
     def _retire(self, name: str) -> None:
-        """What the lost disk acknowledged no longer counts for anything not yet committed."""
+        """Discard the acknowledgements of a node's lost disk, and close its connection."""
         replica = self._replica
         if name in replica.peers:
             replica.raft.match_index[replica.peers[name]] = 0

@@ -1,11 +1,11 @@
-"""Who belongs to a cluster, as its log says it: names, addresses, and who votes. Plain values and their bytes.
+"""Cluster membership as immutable values, and its encoding in log entries and snapshots.
 
-    time 0   a cluster is founded by the nodes that cluster.yml names: its configuration has index 0, and stands in no entry
-    time 1   an entry of the log holds another configuration, whole: it counts from the moment when it is appended
-    time 2   a snapshot holds the last configuration before its end in front of the host's state
+The initial configuration lists the nodes of cluster.yml, has index 0, and is in no log entry. Each later configuration
+is stored whole in one entry and takes effect when appended. A snapshot stores its last configuration before the host's
+state.
 
-Rule: a configuration differs from the one before it by one node, so that any majority of one meets any majority of the other
-(Raft's thesis, 4.1). Who changes it, and when that is safe, is decided by `membership`.
+Consecutive configurations differ by one node, so their quorums overlap (Raft thesis, 4.1). `reconfiguration` decides
+when a change is safe.
 """
 
 from __future__ import annotations
@@ -21,44 +21,49 @@ if TYPE_CHECKING:
 
 FORMAT_VERSION: Final = 1
 MEMBERS_MAX: Final = 9
-"""As many as cluster.yml may name: each grant waits for a majority of the disks."""
+"""Maximum number of cluster members; kept small because each commit waits for a quorum of disks."""
 NAME_BYTES_MAX: Final = 255
 ADDRESS_BYTES_MAX: Final = 512
 PORT_MAX: Final = 65_535
 DIRECTORY_BYTES: Final = 16
 NUMBER_MAX: Final = 2**62
-"""Terms, indices and stamps stay below this, so that they fit msgpack and signed 64-bit files."""
+"""Exclusive upper bound of terms, indices and timestamps, so that they fit signed 64-bit integers."""
 PACKED_BYTES_MAX: Final = 64 * 1024
-"""More than so many members with the longest names and addresses take."""
+"""Maximum size of an encoded membership, above that of a full cluster with the longest names and addresses."""
 
 SNAPSHOT_MAGIC: Final = b"\xc1HFMEMB1"
-"""What a payload begins with if a configuration stands in front of the state. No msgpack value begins with 0xc1."""
+"""Prefix of a snapshot payload that includes the membership; no msgpack value starts with 0xc1."""
 _SECTION = struct.Struct("<QI")
 
 
 class Unreadable(ValueError):
-    """These bytes are no configuration that this version can read."""
+    """An encoded cluster membership is malformed or has an unsupported version."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node. `raft`: host and port where other nodes find it; `http`: the URL where callers do."""
+    """One cluster member, with its peer address (`raft`) and its client URL (`http`)."""
 
     name: str
     raft: tuple[str, int] = ("", 0)
     http: str = ""
     votes: bool = True
-    """False: it learns. It gets the log, and counts in no majority."""
+    """Whether the member is a voter; a learner receives the log but counts in no quorum."""
     directory: str = ""
-    """The id of its data directory, as the leader knew it when it wrote this; empty: it has not come yet."""
+    """The id of the member's data directory, or empty if the leader did not know it yet."""
     admission: int = 0
-    """Index of the entry that admitted that directory; 0: of a founder (see `peers`)."""
+    """The log index that admitted the member's data directory, or 0 for an initial member's original directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members, sorted by name. `index`: of the entry that says so; 0: the founders. `epoch`: of the cluster.yml of the leader
-    that wrote it; a file with a later one knows better where its nodes are."""
+    """The cluster's membership at one point in the log.
+
+    Attributes:
+        index: Log index of the membership entry, or 0 for the initial members.
+        members: The members, sorted by name.
+        epoch: Revision of the leader's cluster.yml. A file with a higher epoch overrides the members' addresses.
+    """
 
     index: int
     members: tuple[Member, ...]
@@ -66,68 +71,72 @@ class Configuration:
 
     @property
     def names(self) -> frozenset[str]:
+        """The names of all members."""
         return frozenset([member.name for member in self.members])
 
     @property
     def voters(self) -> frozenset[str]:
+        """The names of the voting members."""
         return frozenset([member.name for member in self.members if member.votes])
 
     @property
     def learner(self) -> Member | None:
-        """The one that is to become a voter. There is one at the most."""
+        """The one non-voting member, or None if all members vote."""
         return next((member for member in self.members if not member.votes), None)
 
     def member(self, name: str) -> Member | None:
+        """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
     def with_learner(self, member: Member) -> tuple[Member, ...]:
-        """The members, and one that learns."""
+        """Return the members with `member` added as a learner."""
         return _sorted([*self.members, replace(member, votes=False)])
 
     def with_vote(self, name: str) -> tuple[Member, ...]:
-        """The members, and `name` votes."""
+        """Return the members with `name` promoted to voter."""
         return tuple([replace(m, votes=m.votes or m.name == name) for m in self.members])
 
     def without(self, name: str) -> tuple[Member, ...]:
-        """The other members."""
+        """Return the members with `name` removed."""
         return tuple([member for member in self.members if member.name != name])
 
 
 @dataclass(frozen=True, slots=True)
 class Electorate:
-    """Who votes, from the point of view of `node`."""
+    """The cluster's voters, as seen from one node."""
 
     node: str
     voters: frozenset[str]
 
     @property
     def is_voter(self) -> bool:
-        """Whether the node itself votes. Others may ask for its vote all the same (`Election.on_vote_request`)."""
+        """Whether this node is a voter according to its own log."""
         return self.node in self.voters
 
     @property
     def others(self) -> frozenset[str]:
+        """The voters other than this node."""
         return self.voters - {self.node}
 
     def decides(self, others: Iterable[str]) -> bool:
-        """Whether the node, together with these, is a majority."""
+        """Return whether this node and `others` together form a quorum."""
         return is_majority([self.node, *others], self.voters)
 
 
 def is_majority(names: Iterable[str], voters: frozenset[str]) -> bool:
-    """Whether these decide, where `voters` vote. Whoever does not vote does not count."""
+    """Return whether `names` includes more than half of `voters`."""
     return 2 * len(voters.intersection(names)) > len(voters)
 
 
 def founders(names: Iterable[str]) -> Configuration:
-    """The configuration of a cluster whose members have never changed."""
+    """Return the initial membership of a cluster with these nodes."""
     return Configuration(0, _sorted(map(Member, names)))
 
 
 def located(
     configuration: Configuration, places: Mapping[str, Member], epoch: int
 ) -> tuple[Member, ...]:
-    """The members, each where it is: `places` are those of a cluster.yml of this epoch."""
+    """Return the members, with the addresses from cluster.yml if that file is newer than the log entry."""
     is_newer = configuration.index == 0 or epoch > configuration.epoch
     return tuple(
         [
@@ -140,7 +149,7 @@ def located(
 
 
 def pack(members: Iterable[Member], epoch: int = 0) -> bytes:
-    """Equal members give equal bytes."""
+    """Encode a member list deterministically as msgpack."""
     fields = [
         [m.name, m.raft[0], m.raft[1], m.http, m.votes, m.directory, m.admission]
         for m in _sorted(members)
@@ -150,39 +159,43 @@ def pack(members: Iterable[Member], epoch: int = 0) -> bytes:
 
 
 def unpack(index: int, data: bytes) -> Configuration:
-    """What entry `index` says. Raises `Unreadable` for anything that `pack` does not write."""
+    """Decode and validate the member list stored at log index `index`.
+
+    Raises:
+        Unreadable: The data is malformed or has an unsupported version.
+    """
     if len(data) > PACKED_BYTES_MAX:
-        raise Unreadable("a configuration over the limit")
+        raise Unreadable(f"the member list has {len(data)} bytes; the limit is {PACKED_BYTES_MAX}")
     try:
         version, epoch, fields = msgpack.unpackb(
             data, strict_map_key=True, max_map_len=0, max_ext_len=0
         )
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError):
-        raise Unreadable("not a configuration") from None
+        raise Unreadable("the member list is not a valid msgpack array of three fields") from None
     if type(version) is not int or version != FORMAT_VERSION or type(fields) is not list:
-        raise Unreadable("a configuration of an unknown version")
+        raise Unreadable("the member list has an unknown format version")
     if type(epoch) is not int or not 0 <= epoch < NUMBER_MAX:
-        raise Unreadable("a configuration of no epoch")
+        raise Unreadable("the member list's epoch is not an integer or is out of range")
     members = tuple([_member(each) for each in fields])
     names = [member.name for member in members]
     if not 0 < len(members) <= MEMBERS_MAX or names != sorted(set(names)):
-        raise Unreadable("a configuration names each member once, in order")
+        raise Unreadable(f"the member list must have 1 to {MEMBERS_MAX} unique, sorted names")
     if not any(member.votes for member in members):
-        raise Unreadable("a configuration in which nobody votes")
+        raise Unreadable("the member list has no voter")
     return Configuration(index, members, epoch)
 
 
 def _member(fields: Any) -> Member:
     types = [str, str, int, str, bool, str, int]
     if type(fields) is not list or [type(each) for each in fields] != types:
-        raise Unreadable("a member has seven fields")
+        raise Unreadable("a member record must have seven fields of the expected types")
     name, host, port, http, votes, directory, admission = fields
     sizes = [len(text.encode("utf-8", "replace")) for text in (name, host, http)]
     if not 0 < sizes[0] <= NAME_BYTES_MAX or max(sizes[1:]) > ADDRESS_BYTES_MAX:
-        raise Unreadable("a member's name or address is over the limit")
+        raise Unreadable("a member's name is empty, or its name or address is too long")
     is_id = len(directory) == 2 * DIRECTORY_BYTES and set(directory) <= set("0123456789abcdef")
     if not (is_id or not directory) or not 0 <= admission < NUMBER_MAX or not 0 <= port <= PORT_MAX:
-        raise Unreadable("a member that cannot be")
+        raise Unreadable(f"member {name!r} has an invalid port, directory id or admission index")
     return Member(name, (host, port), http, votes, directory, admission)
 
 
@@ -190,11 +203,11 @@ def _sorted(members: Iterable[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.name))
 
 
-# In a snapshot.
+# Membership in snapshots.
 
 
 def wrap(configuration: Configuration | None, state: bytes) -> bytes:
-    """The payload of a snapshot: the state, and in front of it the configuration, unless it is still that of the founders."""
+    """Build a snapshot payload from the state, preceded by the membership if that has ever changed."""
     if configuration is None or configuration.index == 0:
         return state
     packed = pack(configuration.members, configuration.epoch)
@@ -202,11 +215,15 @@ def wrap(configuration: Configuration | None, state: bytes) -> bytes:
 
 
 def unwrap(payload: bytes) -> tuple[Configuration | None, bytes]:
-    """(configuration, state). None: the members had never changed. Raises `Unreadable`."""
+    """Split a snapshot payload into its membership (None if it never changed) and its state.
+
+    Raises:
+        Unreadable: The membership section is malformed.
+    """
     if not payload.startswith(SNAPSHOT_MAGIC):
         return None, payload
     begin = len(SNAPSHOT_MAGIC) + _SECTION.size
     if len(payload) < begin:
-        raise Unreadable("the configuration is cut off")
+        raise Unreadable("the member list in the snapshot is truncated")
     index, length = _SECTION.unpack_from(payload, len(SNAPSHOT_MAGIC))
     return unpack(index, payload[begin : begin + length]), payload[begin + length :]

@@ -1,7 +1,4 @@
-"""Checks whether a peer that knows the cluster secret also has the right data directory (`peers.py`).
-
-Rule: a refusal is logged once, until the reason changes. An error of the disk stops the engine.
-"""
+"""The handshake check that an authenticated peer has the expected data directory."""
 
 from __future__ import annotations
 
@@ -21,40 +18,50 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
-"""The engine's: operators may filter its lines by this name."""
+"""The engine's logger, whose name operators may filter on."""
 
 
 class DirectoryGate:
-    """See the module's docstring. `fail` stops the engine."""
+    """Handshake check that accepts or refuses a peer by its data directory id.
+
+    A refusal is logged once until its reason changes. A disk error stops the engine through `fail`.
+    """
 
     def __init__(self, book: PeerBook, fail: Callable[[Exception], None]) -> None:
         self._fail = fail
         self._book = book
-        self._told: dict[tuple[str, str], str] = {}
+        self._logged_refusals: dict[tuple[str, str], str] = {}
 
     def introduce(self) -> Introduction:
+        """Return this node's identity for the handshake."""
         return self._book.introduce()
 
     def judge(self, peer: str, theirs: Introduction) -> Verdict:
+        """Decide whether to accept a peer's identity, and log a new refusal."""
         verdict = self._book.judge(peer, theirs)
-        if verdict.code != ACCEPTED and self._is_news("judge", peer, verdict.code):
+        if verdict.code != ACCEPTED and self._is_new_refusal("judge", peer, verdict.code):
             log.warning("%s refuses %s: %s", self._book.node, peer, advice(peer, verdict.code))
         return verdict
 
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
+        """Record a mutually accepted handshake; return False if it cannot be saved to disk."""
         try:
             self._book.met(peer, theirs, verdict)
         except EngineFailure as failure:
             self._fail(failure)
             return False
-        self._told.pop(("judge", peer), None)
-        self._told.pop(("refused", peer), None)
+        self._logged_refusals.pop(("judge", peer), None)
+        self._logged_refusals.pop(("refused", peer), None)
         return True
 
     def refused_by(self, peer: str, code: str) -> None:
-        if self._is_news("refused", peer, code):
+        """Log that a peer refused this node, unless the same reason was already logged."""
+        if self._is_new_refusal("refused", peer, code):
             log.error("%s refuses this node: %s", peer, advice(self._book.node, code))
 
-    def _is_news(self, what: str, peer: str, code: str) -> bool:
-        before, self._told[what, peer] = self._told.get((what, peer)), code
+    def _is_new_refusal(self, direction: str, peer: str, code: str) -> bool:
+        before, self._logged_refusals[direction, peer] = (
+            self._logged_refusals.get((direction, peer)),
+            code,
+        )
         return before != code

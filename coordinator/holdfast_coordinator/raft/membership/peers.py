@@ -1,29 +1,27 @@
-"""Which data directory each node of the cluster has: a node whose disk was lost is not taken for itself (D37).
+"""A persistent registry of each node's data directory id, which keeps a node with a lost disk from voting.
 
-    time 0   entry E is acknowledged by L and F, and so committed; G is cut off
-    time 1   F's disk is lost; F comes back empty, under its old name
-    time 2   L dies. F, which has forgotten E and its votes, and G elect G: E is gone
+Without it, one lost disk can lose a committed entry (D37):
 
-The rules:
-* Nodes tell each other the id of their directory in the handshake, and each keeps on disk whose id it
-  knows. Another id is refused, by every node, whatever flags the newcomer was started with.
-* The first ids are trusted only while the cluster is being founded (`bootstrap`), and a founder neither
-  votes nor starts an election before it has met every other node and both have accepted each other. So a node that votes
-  refuses every replaced directory.
-* `replace-node` puts an admission (node, new id) into the log. From the moment it stands in a node's log
-  the old directory is refused there; from the moment it is committed the new one is accepted.
-* Founders that were restored from a backup must have been given the same state: a digest of it goes into what they tell of
-  themselves until the cluster is founded, and another one is refused.
-* An admitted node's acknowledgements count only once it has the admission itself, which is then committed
-  without it; and it votes only in terms after the one in which it learnt that. docs/internals/engine.md has the proof.
+    time 0  L and F acknowledge entry E, which commits it; G is partitioned
+    time 1  F loses its disk and returns empty under the same name
+    time 2  L dies; G is elected with the vote of F, which has forgotten E
 
-* A node that joins (`membership`) is admitted in the same way, and so is a directory that comes back under the name of a removed
-  one.
+The rules, which docs/internals/engine.md proves sufficient:
 
-    peers    one line of JSON and its CRC-32C: who founded the cluster, whether we are founding, whom we know, from which term we
-             vote, and (after a restore) with which state we began
+* Nodes exchange directory ids in the handshake and store them. Every node refuses an unexpected id, whatever flags the
+  peer was started with.
+* Unknown ids are trusted only during bootstrap. An initial member (a founder) neither votes nor starts an election
+  until it has completed a handshake with every other one, so every voter refuses a replaced directory.
+* `replace-node` appends an admission (node, new id) to the log. A node refuses the old directory once it has the entry,
+  and accepts the new one once the entry is committed.
+* Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that
+  state.
+* An admitted node's acknowledgements count only once it has its admission entry, which was committed without it. It
+  votes only in terms after the one in which it learned of that commit.
+* A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
-Not known here: connections, messages, and what else is in the log. All in one thread.
+The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flag, the known ids, the term above
+which this node votes, and the digest of a restored state.
 """
 
 from __future__ import annotations
@@ -49,11 +47,13 @@ FORMAT_VERSION = 1
 ID_BYTES = 16
 DIGEST_BYTES = 16
 BOOTS_PER_ENTRY = 1024
-"""Room for so many starts of a directory for each entry that the log grew by: a node that comes up writes an entry each time, and
-product and sum stay exact in JSON for eight million million entries."""
+"""Boot numbers reserved per log index, so that a replacement disk never reuses one of the lost disk's.
+
+A node that comes up writes an entry each time. Boot numbers stay exact in JSON for 8 * 10**12 entries.
+"""
 
 NEWCOMER, FOUNDER, MEMBER = 0, 1, 2
-"""What a node says of itself: nobody has admitted it; the cluster is being founded; it belongs."""
+"""A node's state in the handshake: not yet admitted, bootstrapping a cluster, or a full member."""
 
 ACCEPTED = "accepted"
 ANOTHER_DIRECTORY = "another data directory"
@@ -65,8 +65,10 @@ VERDICTS = frozenset({ACCEPTED, ANOTHER_DIRECTORY, NEW_DIRECTORY, NOT_A_MEMBER, 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """What a node tells of itself in its hello. `limits` is a digest: nodes whose machines decide
-    differently must not apply one log."""
+    """The identity that a node presents in the handshake: directory id, limits digest and membership state.
+
+    Nodes with different limits would apply the same log differently, so their digests must match.
+    """
 
     directory: bytes = bytes(ID_BYTES)
     limits: bytes = bytes(DIGEST_BYTES)
@@ -75,8 +77,10 @@ class Introduction:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The answer to an introduction. `admission`: index of the entry that admitted the directory; 0 for a
-    founder's."""
+    """A node's decision to accept or refuse a peer in the handshake.
+
+    `admission` is the log index that admitted the peer's directory, or 0 for a founder's directory.
+    """
 
     code: str = ACCEPTED
     admission: int = 0
@@ -84,16 +88,16 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """A directory that belongs to the cluster. `admission` as in `Verdict`."""
+    """A registered data directory id and the log index that admitted it (0 if present since bootstrap)."""
 
     directory: str
     admission: int
 
 
 class PeerBook:
-    """What one node knows of all. Every change is on disk before the call returns.
+    """One node's persistent record of the data directory id of every cluster member.
 
-    `retiring` names nodes whose replacement stands in our log, committed or not; the kernel keeps it.
+    A change to the stored fields is on disk before the call returns. A disk error raises `EngineFailure`.
     """
 
     def __init__(
@@ -110,16 +114,17 @@ class PeerBook:
         self.founding = False
         self.known: dict[str, Known] = {}
         self.retiring: dict[str, str] = {}
+        """The new directory id of each node whose disk replacement is in the log but not yet applied."""
         self.refused: dict[str, str] = {}
-        """Directories with which members came and were refused: what an operator may admit."""
+        """The directory id with which each member was last refused, which an operator may admit."""
         self.newcomers: dict[str, str] = {}
-        """Those of them that never belonged to a cluster that was founded: they have promised nobody anything."""
+        """The refused directories that never belonged to a running cluster, and so never voted or acknowledged."""
         self.founders = frozenset(members)
-        """Who founded the cluster: cluster.yml says it until it is founded, and this file from then on."""
+        """The cluster's initial members: from cluster.yml during bootstrap, and from the `peers` file afterwards."""
         self.voters = self.founders
-        """Who votes, as the log says it (`membership`)."""
+        """The voters according to the log."""
         self.members = self.founders
-        """With whom this node may be connected, itself among them."""
+        """The nodes that may connect to this node, and this node itself."""
         self._files = files
         self._limits = limits
         self._votes_above: int | None = None
@@ -129,7 +134,7 @@ class PeerBook:
     def found_from(
         cls, files: Directory, *, node: str, directory: str, members: Iterable[str], start: bytes
     ) -> None:
-        """Write the file of a founder that was given a state to begin with; `start` is its digest. Raises EngineFailure."""
+        """Write the `peers` file of a node restored from a backup; `start` is the digest of the restored state."""
         book = cls(files, node=node, directory=directory, members=members)
         book._start = start.hex()
         book._begin_founding()
@@ -146,15 +151,21 @@ class PeerBook:
         limits: bytes = bytes(DIGEST_BYTES),
         bootstrap: bool,
     ) -> PeerBook:
-        """Read it, or begin it: as a founder if `bootstrap`, else as one whom the others must admit. To be
-        called before the journal is made. Raises EngineFailure with a sentence."""
+        """Load the peer registry from the data directory, or create it.
+
+        A new node bootstraps a cluster if `bootstrap` is set, and otherwise waits to be admitted. Call this before
+        creating the journal.
+
+        Raises:
+            EngineFailure: The file is damaged, too new or inaccessible.
+        """
         book = cls(files, node=node, directory=directory, members=members, limits=limits)
         try:
             names = files.names()
             if PEERS_NAME in names:
                 book._load()
                 return book
-            # A journal without this file is of a version that did not have it, and has forgotten nothing.
+            # A journal without this file was written by an older version, and has lost nothing.
             has_journal = any(name.startswith("journal-") for name in names)
             if bootstrap or has_journal:
                 book._begin_founding()
@@ -163,64 +174,67 @@ class PeerBook:
             raise EngineFailure(f"{files.path / PEERS_NAME} cannot be used: {error}") from error
         return book
 
-    # What it says.
+    # Queries.
 
     @property
     def is_complete(self) -> bool:
-        """Whether every node that votes has a known directory."""
+        """Whether the data directory of every voter is known."""
         return self.voters <= self.known.keys()
 
     @property
     def _is_settled(self) -> bool:
-        """Whether it is certain who founded the cluster. Until then cluster.yml says it."""
+        """Whether the set of initial members is final and no longer follows cluster.yml."""
         return self.is_admitted and not self.founding and self.founders <= self.known.keys()
 
     @property
     def is_admitted(self) -> bool:
-        """Whether this node's own directory belongs to the cluster, as far as it knows."""
+        """Whether this node knows that its own data directory belongs to the cluster."""
         return self.node in self.known
 
     def may_vote(self, term: int) -> bool:
-        """Whether this node's vote counts in `term`: no earlier life of it can have voted there."""
+        """Return whether this node may vote in `term` without repeating a vote of a lost disk."""
         own = self.known.get(self.node)
         if own is None or not self.is_complete:
             return False
         return own.admission == 0 or (self._votes_above is not None and term > self._votes_above)
 
     def counts(self, peer: str, index: int, commit_index: int) -> bool:
-        """Whether a leader may count the peer's acknowledgement of everything up to `index`."""
+        """Return whether the peer's acknowledgement up to `index` counts towards a quorum."""
         known = self.known.get(peer)
         if known is None or peer in self.retiring:
             return False
         return known.admission <= min(index, commit_index)
 
     def boot(self, opened: int) -> int:
-        """The number of this life of the node among all, whatever directories it had; `opened`: how often this one was opened.
+        """Return a boot number that is unique across all of this node's data directories.
 
-        time 0: n1 answers operation (n1, boot 1, sequence 7). time 1: its disk is lost, and the new one is opened for the first
-        time. time 2: n1 reads the log, and finds the outcome of (1, 7), which must not answer the seventh caller of this life.
-        So an admitted directory counts on from its admission, which lies behind everything that earlier ones said.
+        `opened` is how often the current directory was opened. An admitted directory counts from its admission index,
+        which follows all entries of earlier directories. Otherwise:
+
+            time 0  n1 completes operation (n1, boot 1, sequence 7)
+            time 1  n1 loses its disk and starts on a new one, again as boot 1
+            time 2  n1 replays the log and returns the old outcome to its new seventh request
         """
         own = self.known.get(self.node)
         return (0 if own is None else own.admission) * BOOTS_PER_ENTRY + opened
 
     def admissions(self) -> list[tuple[str, int, str]]:
-        """(node, index, directory) of everybody who was admitted after the founding."""
+        """Return (node, log index, directory id) for every data directory admitted after bootstrap."""
         return [
             (name, known.admission, known.directory)
             for name, known in sorted(self.known.items())
             if known.admission > 0
         ]
 
-    # Meeting.
+    # Handshake.
 
     def introduce(self) -> Introduction:
-        """What to tell a peer."""
+        """Return this node's identity for the handshake."""
         state = FOUNDER if self.founding else MEMBER if self.is_admitted else NEWCOMER
         return Introduction(bytes.fromhex(self.directory), self._limits_told(state), state)
 
     def judge(self, peer: str, theirs: Introduction) -> Verdict:
-        """Whether the peer is the one that we know. Changes nothing but `refused`."""
+        """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
         if theirs.limits != self._limits_told(theirs.state):
             return Verdict(OTHER_LIMITS)
         if peer not in self.members:
@@ -247,12 +261,12 @@ class PeerBook:
             return Verdict()
         is_admitted_late = not self.founding and (own is None or own.admission > 0)
         if is_admitted_late and theirs.state == MEMBER:
-            return Verdict()  # it has not met all yet, and relies on the members' judgement
+            return Verdict()  # a node that joined later trusts the members that it has not seen yet
         self._refuse(peer, theirs)
         return Verdict(NEW_DIRECTORY)
 
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> None:
-        """Both have accepted each other; `verdict` is the peer's. Raises EngineFailure."""
+        """Record a mutually accepted handshake; `verdict` is the peer's decision about this node."""
         before = self._fields()
         own = self.known.get(self.node)
         if verdict.admission > (0 if own is None else own.admission):
@@ -263,11 +277,14 @@ class PeerBook:
         if self._fields() != before:
             self._save()
 
-    # What the log says.
+    # Updates from the log.
 
     def admit(self, name: str, index: int, directory: str) -> bool:
-        """Entry `index`, which is committed, gives `name` another directory. Whether that is news. Raises
-        EngineFailure if it is our name and not our directory: then our place has been taken."""
+        """Record the committed admission of a node's new data directory, and return whether it was new.
+
+        Raises:
+            EngineFailure: The admission replaces this node's own directory.
+        """
         known = self.known.get(name)
         if known is not None and index <= known.admission:
             return False
@@ -287,29 +304,31 @@ class PeerBook:
         return True
 
     def learn_founder(self, name: str, directory: str) -> None:
-        """A configuration in the log says which directory a node has that was never replaced. Raises EngineFailure."""
+        """Record an initial member's data directory id, unless one is already known."""
         if name not in self.known:
             self.known[name] = Known(directory, 0)
             self._save()
 
     def caught_up(self, commit_index: int, term: int) -> None:
-        """An admitted node that has its own admission, committed: it has forgotten nothing that counts, and
-        votes from the next term on."""
+        """Let this node vote from the next term on, once `commit_index` covers the admission of its data directory."""
         own = self.known.get(self.node)
         if own is None or self._votes_above is not None or not 0 < own.admission <= commit_index:
             return
         self._votes_above = term
         self._save()
 
-    # Leaves.
+    # Helpers.
 
     def _limits_told(self, state: int) -> bytes:
-        """What a node in this state tells as its limits. With a founder's goes the state that it was restored with: it is a
-        difference of the same kind, and whoever has left the founding has been found equal in both."""
+        """Return the limits digest that a node in `state` must present in the handshake.
+
+        During bootstrap the digest also covers the restored state. A node that has finished bootstrap has already
+        matched both.
+        """
         if state != FOUNDER or not self._start:
             return self._limits
-        told = self._limits + bytes.fromhex(self._start)
-        return hashlib.blake2b(told, digest_size=DIGEST_BYTES).digest()
+        combined = self._limits + bytes.fromhex(self._start)
+        return hashlib.blake2b(combined, digest_size=DIGEST_BYTES).digest()
 
     def _begin_founding(self) -> None:
         self.founding = True
@@ -353,9 +372,8 @@ class PeerBook:
         line, _, check = read_file(self._files, PEERS_NAME).rstrip(b"\n").rpartition(b" ")
         if check != b"%08x" % crc32c(line):
             raise EngineFailure(
-                f"{where} does not check; without it this node does not know whom it may trust. Restore "
-                "it from a copy of this very directory, or put the node back as a new one with an empty "
-                "data directory"
+                f"{where} has a wrong checksum, so this node cannot verify its peers. Restore the file "
+                "from a copy of this same directory, or replace the node with an empty data directory"
             )
         fields = json.loads(line)
         if fields["format"] > FORMAT_VERSION:
@@ -370,8 +388,8 @@ class PeerBook:
         if "founders" in fields:
             self.founders = self.voters = self.members = frozenset(fields["founders"])
             return
-        # Of a version that took them from cluster.yml at each start. A founder has met all others, and nobody else: a file that
-        # names more nodes or fewer when the version changes must not make another majority for good.
+        # Older versions read the founders from cluster.yml at each start. A founder knows exactly the other founders,
+        # so use those: a cluster.yml edited before the upgrade must not change the quorum permanently.
         own = self.known.get(self.node)
         if own is not None and own.admission == 0 and not self.founding:
             self.founders = self.voters = self.members = frozenset(self.known)
@@ -380,9 +398,11 @@ class PeerBook:
 
 
 def is_founded(path: Path) -> bool:
-    """Whether the data directory at `path` belongs to a cluster that is complete, or waits to be admitted
-    by one. False: it is missing, or still being founded. For a program that is about to start all nodes of a
-    cluster; reads without a lock."""
+    """Return whether the data directory at `path` needs no bootstrap.
+
+    The result is False if the directory is missing or still bootstrapping, and True if it belongs to a cluster or waits
+    to be admitted. The file is read without a lock, by programs that are about to start all nodes.
+    """
     try:
         line = (path / PEERS_NAME).read_bytes().rpartition(b" ")[0]
         return not json.loads(line)["founding"]
@@ -393,22 +413,22 @@ def is_founded(path: Path) -> bool:
 
 
 def advice(node: str, code: str) -> str:
-    """What a refused node tells its operator."""
+    """Return the explanation and remedy to log when `node` is refused in a handshake."""
     match code:
         case "another data directory" | "new data directory":
             return (
-                f"the data directory of {node} is not the one that the cluster knows. Give it back, if it "
-                f"still exists; if it is lost, run: holdfast replace-node {node}. (A cluster that never "
-                "ran is founded by starting all its nodes with: holdfast serve --bootstrap)"
+                f"the data directory of {node} is not the one that the cluster knows. Restore the original if it "
+                f"still exists; if it is lost, run: holdfast replace-node {node}. (To create a new "
+                "cluster, start all its nodes with: holdfast serve --bootstrap)"
             )
         case "not a member":
             return (
-                f"{node} does not belong to the cluster. To add it, run: holdfast members add {node}, and let it "
-                "run meanwhile; if it was removed, stop it"
+                f"{node} does not belong to the cluster. To add it, run: holdfast members add {node}, while the "
+                "node is running; if it was removed, stop it"
             )
         case "other limits":
             return (
-                f"{node} runs with other machine limits, or was restored from another backup or in another way; all "
+                f"{node} runs with different limits, or was restored from a different backup or with different options; all "
                 "nodes need the same `limits` and `quotas`, and the same restore"
             )
-    return "it does not say why"
+    return "the peer gave no reason for refusing the connection"

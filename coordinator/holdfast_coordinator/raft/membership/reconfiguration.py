@@ -1,30 +1,26 @@
-"""Changes of members while the cluster serves, one at a time (Raft's thesis, 4.1 to 4.3).
+"""Online membership changes, one node at a time (Raft thesis, 4.1 to 4.3).
 
-    operator  -> leader   add n4                      an entry: n4 learns
-    n4        -> leader   comes with an empty directory, which the leader admits (`admission`)
-    leader                n4 has caught up            an entry: n4 votes
-    operator  -> leader   remove n1                   an entry: n1 does not belong any more
+Adding a node takes three steps, each a log entry: the node becomes a learner, the leader admits its empty data
+directory (`admission`), and the node is promoted once it has caught up. Removing a node takes one entry.
 
-The rules:
-* The configuration counts from the moment when its entry is appended, on each node for itself, and is undone when the entry is cut
-  away.
-* A leader appends one only when an entry of its own term is committed, and with it whatever its predecessors began:
+* A configuration takes effect on each node when its entry is appended, and is reverted if the entry is truncated.
+* A change waits until the previous one is committed. The admission of a data directory counts as a change.
+* A learner is promoted only after it has caught up. A promotion or removal must leave a reachable quorum.
+* A leader does not remove itself; it transfers leadership first.
 
-      time 0  n1 (term 1) adds n5 to n1..n4 in its own log alone, and is cut off: a majority of its five is three
-      time 1  n2 (term 2) is elected by n2, n3 and n4, and removes n1 in an entry that n3 gets: two of its three nodes have it
-      time 2  n1 (term 3) is elected by n1, n4 and n5, none of which has the entry that n2 calls committed
+A leader appends a change only after committing an entry of its own term. Otherwise:
 
-  With an entry of term 2 committed first, n4 would have it, and refuse n1; or n1 would, and have lost its own about n5.
-* Never two: the next one waits until the last one is committed. The admission of a replaced directory counts as one.
-* Nobody gets a vote before it has caught up, nor while the majority with it would not be there. Nobody is removed whom the others
-  need.
-* A leader does not remove itself. Somebody else leads first.
-* A node gets the entry that removes it only when that is committed (`Replica.is_withheld`):
+    time 0  n1 (term 1) adds n5 to n1..n4 in its own log only, and is partitioned; its quorum is three of five
+    time 1  n2 (term 2) is elected by n2, n3 and n4, and commits the removal of n1 with n3: two of three
+    time 2  n1 (term 3) is elected by n1, n4 and n5, none of which has the entry that n2 committed
 
-      time 0  n1 removes n2 from n1 to n4, and dies when only n2 has the entry
-      time 1  n3 and n4 need a third vote. n2 refuses it, because its log is newer, and cannot lead itself: there is no leader again
+With an entry of term 2 committed first, either n4 has that entry and refuses n1, or n1 has it and has dropped its
+change.
 
-Not known here: where connections are made (`contacts` says with whom), and what is in a data directory (`peers`).
+A node receives the entry that removes it only after the commit (`Replica.is_withheld`). Otherwise:
+
+    time 0  n1 removes n2 from n1..n4, and dies when only n2 has the entry
+    time 1  n3 and n4 need a third vote; n2 refuses because its log is newer, and cannot lead itself
 """
 
 from __future__ import annotations
@@ -32,7 +28,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     ENTRY_MEMBERS,
@@ -65,8 +61,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Round:
-    """The learner was to get everything up to `goal`, in this term, since then. It has caught up when a round takes no longer than
-    an election: what it lacks then delays nobody (4.2.1)."""
+    """One round of a learner's catch-up: the log index to reach (`goal`) and the start time (`since`).
+
+    The learner has caught up when a round takes at most one election timeout (Raft thesis, 4.2.1).
+    """
 
     term: int
     learner: str
@@ -76,7 +74,10 @@ class _Round:
 
 
 class Membership:
-    """See the module's docstring. Without a book every directory is accepted."""
+    """Component that tracks the cluster's members from the log and, on the leader, changes them.
+
+    Without a peer registry, every data directory is accepted.
+    """
 
     def __init__(
         self,
@@ -94,21 +95,21 @@ class Membership:
         self._places = {member.name: member for member in replica.config.places}
         self._epoch = replica.config.epoch
         self._history = [self._founders]
-        """The last configuration that is committed, as far as is known, and those after it."""
+        """The last membership known to be committed, followed by the uncommitted ones."""
         self._told: Configuration | None = None
-        """A newer one than all in the own log, which a peer has."""
+        """A membership reported by a peer that is newer than any in the local log."""
         self._round: _Round | None = None
         self.members: tuple[Member, ...] = ()
-        """Who belongs, and where they are. A change puts another object here."""
+        """The members with their current addresses; replaced by a new object on every change."""
         self.contacts: dict[str, Member] = {}
-        """With whom this node may be connected, and where they are. A change puts another object here."""
+        """The peers that this node may connect to; replaced by a new object on every change."""
 
-    # What the log says.
+    # Updates from the log.
 
     def begin(
         self, snapshot: Configuration | None, entries: Iterable[tuple[bytes, int, int]]
     ) -> None:
-        """At a start: a snapshot, and the entries that are in the log."""
+        """Load the membership from the snapshot and the log entries at startup."""
         self._history = [snapshot or self._founders]
         for command, index, _ in entries:
             if command[:1] == ENTRY_MEMBERS and index > self._history[-1].index:
@@ -118,13 +119,13 @@ class Membership:
         self._use()
 
     def installed(self, snapshot: Configuration | None) -> None:
-        """The log begins anew behind a leader's snapshot."""
+        """Reset the membership to that of a snapshot installed from the leader."""
         self._history = [snapshot or self._founders]
         self._admission.learn(self._history[0])
         self._use()
 
     def appended(self, index: int, command: bytes) -> None:
-        """The log has an entry that names the members: from now on they are."""
+        """Activate a newly appended membership entry, and announce it to the connected peers."""
         configuration = parse_members(index, command)
         self._history.append(configuration)
         self._admission.learn(configuration)
@@ -133,7 +134,7 @@ class Membership:
             self._replica.send(peer, Members(configuration))
 
     def cut(self, last_index: int) -> None:
-        """The log has lost what was behind this entry."""
+        """Revert the membership changes whose entries were truncated after `last_index`."""
         if self._history[-1].index <= last_index:
             return
         while self._history[-1].index > last_index:
@@ -141,43 +142,43 @@ class Membership:
         self._use()
 
     def committed(self, index: int) -> None:
-        """An entry that names the members is committed: what was before it will not come back."""
+        """Drop the memberships that a committed entry supersedes, and disconnect removed nodes."""
         history = self._history
         while len(history) > 1 and history[1].index <= index:
             del history[0]
         self._use()
         replica = self._replica
         if history[-1].index == index and replica.config.node not in history[-1].names:
-            # The others refuse this node from now on, and say so when it asks again. Its callers have to go on with another one.
+            # This node was removed. Its peers now refuse it, and its clients must fail over to another node.
             replica.raft.leader_node = None
             self._admission.to_disconnect |= replica.connected
         elif not replica.raft.is_leader:
-            # A leader goes on to send the log to a node that was removed, until that has this entry and leaves.
+            # Only the leader stays connected to a removed node, until that node has this entry and disconnects.
             self._admission.to_disconnect |= replica.connected - self.contacts.keys()
 
-    # What others say.
+    # Updates from peers and cluster.yml.
 
     def meets(self, peer: str) -> None:
-        """A peer comes whom the gate has let in: it belongs, or did a moment ago."""
+        """Register a peer that passed the handshake, if pysyncobj does not know it yet."""
         if peer not in self._replica.peers:
             self._replica.know([peer])
             self._use()
 
     def peer_connected(self, peer: str) -> None:
-        """Tell it who belongs: it may have been away while everybody whom it knows was replaced."""
+        """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
         newest = self._newest
         if newest.index > 0:
             self._replica.send(peer, Members(newest))
 
     def told(self, configuration: Configuration) -> None:
-        """What a peer has. It is good for finding others; whose vote counts is a matter of the own log."""
+        """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
         if configuration.index > self._newest.index:
             self._told = configuration
             self._admission.learn(configuration)
             self._use()
 
     def moved(self, member: Member, epoch: int) -> None:
-        """cluster.yml says since this epoch that the node is there."""
+        """Update a member's addresses from revision `epoch` of cluster.yml."""
         known = self._places.get(member.name)
         self._places[member.name] = replace(
             member, http=member.http or (known.http if known else "")
@@ -188,19 +189,25 @@ class Membership:
     # Changes, on the leader.
 
     def on_request(self, peer: str, request: ChangeRequest) -> None:
-        """An operator has asked another node."""
+        """Execute a membership change that another node forwarded, and send the response."""
         try:
             self.change(adds=request.adds, member=request.member)
         except AdminRefused as refused:
-            answer = ChangeAnswer(request.number, refused.code, str(refused))
+            response = ChangeAnswer(request.number, refused.code, str(refused))
         else:
-            answer = ChangeAnswer(request.number, "", "")
-        self._replica.send(peer, answer)
+            response = ChangeAnswer(request.number, "", "")
+        self._replica.send(peer, response)
 
     def change(self, *, adds: bool, member: Member) -> None:
-        """Append the entry that adds or removes a member; nothing, if it stands there already. Raises `AdminRefused`."""
+        """Append a log entry that adds a learner or removes a member.
+
+        Adding an existing member at the same address does nothing.
+
+        Raises:
+            AdminRefused: This node is not the leader, or the change is invalid or unsafe now.
+        """
         if not self._replica.raft.is_leader:
-            raise AdminRefused("no_leader", "this node does not lead any more; ask again")
+            raise AdminRefused("no_leader", "leadership lost; retry")
         present = self._history[-1].member(member.name)
         if adds and present is not None:
             if (member.raft, member.http) != (present.raft, present.http):
@@ -209,9 +216,11 @@ class Membership:
             return
         if not adds and present is None:
             names = ", ".join(sorted(self._history[-1].names))
-            raise AdminRefused("conflict", f"{member.name} is no member; the members are {names}")
+            raise AdminRefused(
+                "conflict", f"{member.name} is not a member; the members are {names}"
+            )
         if (why_not := self._why_not_now()) is not None:
-            raise AdminRefused("conflict", f"{why_not}; ask again in a moment")
+            raise AdminRefused("conflict", f"{why_not}; retry shortly")
         if adds:
             self._check_addition(member)
             self._append(self._written().with_learner(member))
@@ -220,7 +229,7 @@ class Membership:
             self._append(self._written().without(member.name))
 
     def advance(self) -> None:
-        """After each tick: a leader sees to the node that learns."""
+        """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
         replica, raft = self._replica, self._replica.raft
         learner = self._history[-1].learner
         if learner is None or not raft.is_leader:
@@ -238,9 +247,9 @@ class Membership:
         is_new = current is None or (current.term, current.learner, current.admission) != attempt
         if (current and not is_new and match < current.goal) or self._why_not_now() is not None:
             return
-        now, last = replica.clock(), shield.last_index(replica.journal)
+        now, last = replica.clock(), message_filter.last_index(replica.journal)
         if current is None or is_new:
-            # One entry at least that it gets after its admission was committed: with it, it has that on its disk, and may vote.
+            # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
             self._round = _Round(*attempt, replica.append(ENTRY_NO_OP), now)
         elif now - current.since > replica.config.election_s[0] and match < last:
             self._round = _Round(*attempt, last, now)
@@ -248,19 +257,19 @@ class Membership:
             self._round = None
             self._append(self._written().with_vote(name))
 
-    # Whether it is safe.
+    # Safety checks.
 
     def _why_not_now(self) -> str | None:
-        """What speaks against any change, by this leader, at this moment."""
+        """Return why this leader cannot change the membership now, or None if it can."""
         replica, raft = self._replica, self._replica.raft
         log = replica.journal
         if self._transfer.is_under_way:
             return "the leadership is being transferred"
         commit = raft.commit_index
-        if commit < log[0][1] or shield.term_at(log, commit) != raft.term:
-            return "the leader was elected a moment ago"
+        if commit < log[0][1] or message_filter.term_at(log, commit) != raft.term:
+            return "the new leader has not committed an entry yet"
         if self._history[-1].index > commit:
-            return "another change is under way"
+            return "another membership change is in progress"
         uncommitted = range(commit + 1 - log[0][1], len(log))
         if any(log[position][0][:1] == ENTRY_ADMIT for position in uncommitted):
             return "a data directory is being replaced"
@@ -271,39 +280,46 @@ class Membership:
         if configuration.learner is not None:
             raise AdminRefused(
                 "conflict",
-                f"{configuration.learner.name} is still on its way to a vote; one node joins at a time. Wait for it, or remove it",
+                f"{configuration.learner.name} is still a learner, and only one node joins at a time; "
+                "wait for its promotion, or remove it",
             )
         if len(configuration.members) >= MEMBERS_MAX:
-            raise AdminRefused("conflict", f"a cluster has {MEMBERS_MAX} nodes at the most")
+            raise AdminRefused(
+                "conflict", f"a cluster can have at most {MEMBERS_MAX} nodes; remove one first"
+            )
         for other in self.members:
             if member.raft == other.raft or (member.http and member.http == other.http):
-                raise AdminRefused("conflict", f"{other.name} is at that address")
+                raise AdminRefused(
+                    "conflict", f"member {other.name} already uses that address; choose another"
+                )
 
     def _check_removal(self, name: str) -> None:
         replica, voters = self._replica, self._history[-1].voters
         if name not in voters:
             return
         if name == replica.config.node:
-            raise AdminRefused("conflict", f"{name} leads; another node has to lead first")
+            raise AdminRefused(
+                "conflict", f"cannot remove the leader {name}; transfer leadership first"
+            )
         if not is_majority(self._there(), voters - {name}):
-            there = ", ".join(sorted(voters & set(self._there()) - {name}))
+            reachable = ", ".join(sorted(voters & set(self._there()) - {name}))
             raise AdminRefused(
                 "conflict",
-                f"without {name} the cluster could decide nothing: of the {len(voters) - 1} other voters only {there} "
-                "can be reached. Bring one back first",
+                f"removing {name} would leave no quorum: of the {len(voters) - 1} other voters only {reachable} "
+                "can be reached. Bring another voter online first",
             )
 
     def _there(self) -> list[str]:
-        """This node, and whoever has answered it within an election time."""
+        """Return this node and the connected peers that responded within the minimum election timeout."""
         replica = self._replica
         heard = replica.heard_since(replica.clock() - replica.config.election_s[0])
         return [replica.config.node, *(name for name in heard if name in replica.connected)]
 
-    # Inside.
+    # Helpers.
 
     @property
     def _newest(self) -> Configuration:
-        """In the own log, or told."""
+        """The newest membership known from the local log or from a peer."""
         newest = self._history[-1]
         return self._told if self._told and self._told.index > newest.index else newest
 
@@ -311,7 +327,7 @@ class Membership:
         return located(configuration, self._places, self._epoch)
 
     def _written(self) -> Configuration:
-        """The present configuration with all that this leader knows of its members, as the next entry has it."""
+        """Return the current membership with up-to-date addresses and directory ids, as the basis of the next entry."""
         members = self.members
         if self._book is not None:
             known = self._book.known
@@ -330,7 +346,7 @@ class Membership:
         self.appended(self._replica.append(command), command)
 
     def _use(self) -> None:
-        """The newest configuration of the log says who votes; all that may still count say who may come."""
+        """Take the voters from the latest membership, and the allowed peers from every membership that may still apply."""
         replica, configuration = self._replica, self._history[-1]
         node = replica.config.node
         replica.configuration = configuration

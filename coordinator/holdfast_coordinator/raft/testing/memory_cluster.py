@@ -1,7 +1,7 @@
-"""In memory, for tests and simulators: a journal, and a cluster in virtual time.
+"""An in-memory journal and a Raft cluster in virtual time, for tests and simulators.
 
-Rule: no files, no sockets, no clock and no randomness of its own; the caller decides what happens and when. At a crash the
-journal loses what was not synced, and has the same guarantees as the one on disk.
+The caller controls all time, randomness and faults. The journal has the guarantees of the one on disk, and loses
+unsynced changes in a crash.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Entry = tuple[bytes, int, int]
 
 
 class MemoryJournal:
-    """Entries are (command, index, term)."""
+    """An in-memory Raft journal of (command, index, term) that loses unsynced changes in a crash."""
 
     def __init__(self) -> None:
         self._entries: list[Entry] = []
@@ -29,7 +29,7 @@ class MemoryJournal:
         self.sync_observer: Callable[[float], None] | None = None
 
     def crash(self) -> MemoryJournal:
-        """What a new process finds after a power loss now."""
+        """Return the journal that a restart would find after a power loss now."""
         after = MemoryJournal()
         entries, after._vote, commit_index = self._durable
         after._entries = list(entries)
@@ -39,7 +39,7 @@ class MemoryJournal:
 
     @property
     def durable_index(self) -> int:
-        """Index of the last entry that a crash keeps, in the log as it is."""
+        """The index of the last current log entry that would survive a crash."""
         durable = self._durable[0]
         if not self._dirty:
             return durable[-1][1] if durable else 0
@@ -51,7 +51,7 @@ class MemoryJournal:
         return common
 
     def sync(self) -> None:
-        """Make everything durable; costs nothing when nothing has changed."""
+        """Make all journal changes durable."""
         if not self._dirty:
             return
         self._durable = (list(self._entries), self._vote, self._commit_index)
@@ -61,22 +61,22 @@ class MemoryJournal:
             self.sync_observer(0.0)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry."""
+        """Append an entry to the log."""
         self._entries.append((command, idx, term))
         self._dirty = True
 
     def clear(self) -> None:
-        """Drop all entries."""
+        """Delete all log entries."""
         self._entries.clear()
         self._dirty = True
 
     def deleteEntriesFrom(self, entry_from: int) -> None:
-        """Drop the entries at this position and behind it."""
+        """Delete the log entries from position `entry_from` onwards."""
         del self._entries[entry_from:]
         self._dirty = True
 
     def deleteEntriesTo(self, entry_to: int) -> None:
-        """Drop the entries before this position."""
+        """Delete the log entries before position `entry_to`."""
         del self._entries[:entry_to]
         self._dirty = True
 
@@ -93,56 +93,68 @@ class MemoryJournal:
     def _destroy(self) -> None: ...
 
     def setRaftCommitIndex(self, raft_commit_index: int) -> None:
-        """Kept with the next sync; a hint, so it alone makes nothing dirty."""
+        """Set the commit index, a hint that is saved with the next sync but does not cause one."""
         self._commit_index = raft_commit_index
 
     def getRaftCommitIndex(self) -> int:
-        """Never beyond the end of the log (D7)."""
+        """Return the stored commit index, capped at the end of the log."""
         return min(self._commit_index, self._entries[-1][1]) if self._entries else 1
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        """Term and vote, durable after the next sync."""
+        """Set the term and the vote, which become durable with the next sync."""
         self._vote = (term, voted_for)
         self._dirty = True
 
     def getCurrentTerm(self) -> int:
-        """The present term."""
+        """Return the current Raft term."""
         return self._vote[0]
 
     def getVotedForNodeId(self) -> str | None:
-        """Who got the vote of the present term."""
+        """Return the node that received this node's vote in the current term, or None."""
         return self._vote[1]
 
-    def onOneSecondTimer(self) -> None: ...
+    def onOneSecondTimer(self) -> None:
+        """Ignore the periodic timer, because an in-memory journal needs no housekeeping."""
 
 
 @dataclass(slots=True)
 class VirtualClock:
-    """Seconds that pass only when told to."""
+    """A clock in seconds that advances only when a test sets `now`."""
 
     now: float = 1000.0
 
     def __call__(self) -> float:
+        """Return the current virtual time in seconds."""
         return self.now
 
 
 class ClusterNode(Protocol):
-    """What a cluster in memory drives: a `kernel.Kernel`, or something that behaves like one."""
+    """The part of the Raft kernel's interface that an in-memory cluster drives."""
 
-    def peer_connected(self, peer: str) -> None: ...
-    def peer_disconnected(self, peer: str) -> None: ...
-    def receive(self, peer: str, message: Any) -> object: ...
-    def tick(self) -> None: ...
-    def release(self, deliver: Callable[[str, Sequence[Any]], None]) -> None: ...
-    def next_deadline(self) -> float | None: ...
+    def peer_connected(self, peer: str) -> None:
+        """Register a new connection to a peer."""
+
+    def peer_disconnected(self, peer: str) -> None:
+        """Register a closed connection to a peer."""
+
+    def receive(self, peer: str, message: Any) -> object:
+        """Handle a message from a peer."""
+
+    def tick(self) -> None:
+        """Run the election and replication work that is due."""
+
+    def release(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
+        """Sync the journal and send the queued messages through `deliver`."""
+
+    def next_deadline(self) -> float | None:
+        """Return the time at which the next tick is due, or None."""
 
 
 class Cluster:
-    """Several nodes in one process, in virtual time, on a network that keeps the order on a link.
+    """A deterministic cluster of Raft nodes in one process, with virtual time and ordered links.
 
-    Everything is an input: the same seed and the same calls give the same run. `make` builds a node
-    from its name; it is called again after a crash, so it should keep each node's journal at hand.
-    `carry` is what happens to a message on its way (tests send it through the real codec).
+    `make` builds a node from its name and is called again after a crash, so it should keep each node's journal. `carry`
+    transforms each message in transit; tests use it to exercise the real codec.
     """
 
     LATENCY_SECONDS = 0.001
@@ -169,62 +181,62 @@ class Cluster:
     # Faults.
 
     def start(self, name: str) -> None:
-        """A node starts and connects with everybody whom it can reach."""
+        """Start a node and connect it to every reachable peer."""
         self.nodes[name] = self._make(name)
         for other in self.names:
             if other != name:
                 self._connect(name, other)
 
     def crash(self, name: str) -> None:
-        """A node is gone, with everything that was on its way to or from it."""
+        """Crash a node, and drop the messages in flight to and from it."""
         for other in self.names:
             self._disconnect(name, other)
         del self.nodes[name]
 
     def cut(self, one: str, other: str) -> None:
-        """The connection breaks, and what was on its way is lost."""
+        """Break the connection between two nodes, and drop its messages in flight."""
         self._disconnect(one, other)
         self._cut.add(frozenset((one, other)))
 
     def heal(self, one: str, other: str) -> None:
-        """They connect again."""
+        """Restore the connection between two nodes."""
         self._cut.discard(frozenset((one, other)))
         if (one, other) not in self._links:
             self._connect(one, other)
 
     def isolate(self, name: str) -> None:
-        """Cut a node off from all others."""
+        """Partition a node from all other nodes."""
         for other in self.names:
             if other != name:
                 self.cut(name, other)
 
     def heal_all(self) -> None:
-        """Every connection is there again."""
+        """Restore all broken connections, and resume all paused links."""
         for pair in sorted(map(sorted, self._cut)):
             self.heal(pair[0], pair[1])
         self._held.clear()
 
     def hold(self, sender: str, receiver: str) -> None:
-        """From now on what one sends to the other stays on its way, without a broken connection."""
+        """Delay all messages from `sender` to `receiver` without breaking the connection."""
         self._held.add((sender, receiver))
 
     def let_go(self, sender: str, receiver: str) -> None:
-        """What was held arrives."""
+        """Resume delivery of the delayed messages from `sender` to `receiver`."""
         self._held.discard((sender, receiver))
 
     def on_the_way(self, sender: str, receiver: str) -> list[Any]:
-        """Messages sent and not yet delivered."""
+        """Return the undelivered messages from `sender` to `receiver`."""
         return [message for _, message in self._links.get((sender, receiver), ())]
 
     def deliver_one(self, sender: str, receiver: str) -> None:
-        """The next message of a held link arrives, and its receiver has its round."""
+        """Deliver the next message of a paused link, and run one round on the receiver."""
         self.nodes[receiver].receive(sender, self._links[(sender, receiver)].popleft()[1])
         self.round(receiver)
 
     # Time.
 
     def run_for(self, seconds: float) -> None:
-        """Let everything happen that happens in this time."""
+        """Run the cluster for `seconds` of virtual time."""
         end = self.clock.now + seconds
         while (at := self._next_event()) is not None and at <= end:
             self.clock.now = max(self.clock.now, at)
@@ -232,17 +244,17 @@ class Cluster:
         self.clock.now = end
 
     def run_until(self, condition: Callable[[], bool], *, within: float) -> None:
-        """Until something is so. Raises AssertionError if it does not become so."""
+        """Run the cluster until `condition` is true, or raise AssertionError after `within` virtual seconds."""
         end = self.clock.now + within
         while not condition():
             at = self._next_event()
             if at is None or at > end:
-                raise AssertionError(f"not so within {within} s of virtual time")
+                raise AssertionError(f"condition not met within {within} s of virtual time")
             self.clock.now = max(self.clock.now, at)
             self.step()
 
     def step(self) -> None:
-        """One round of every node that has something to do now."""
+        """Run one round on every node that has a message or an expired deadline."""
         now = self.clock.now
         for name in self.names:
             node = self.nodes.get(name)
@@ -256,12 +268,12 @@ class Cluster:
                 self.round(name)
 
     def round(self, name: str) -> None:
-        """Tick one node, and send what it says."""
+        """Tick one node and send its outgoing messages."""
         node = self.nodes[name]
         node.tick()
         node.release(lambda peer, messages: self._send(name, peer, messages))
 
-    # Leaves.
+    # Helpers.
 
     def _next_event(self) -> float | None:
         times = [
@@ -272,7 +284,7 @@ class Cluster:
         for node in self.nodes.values():
             deadline = node.next_deadline()
             if deadline is not None:
-                # Deadlines are passed, not met, when the clock is later than they are.
+                # A deadline expires only when the clock is strictly later.
                 times.append(deadline + 1e-6)
         return max(min(times), self.clock.now) if times else None
 

@@ -1,13 +1,11 @@
-"""A disk in memory that loses what was not synced: for tests, and for a simulator of whole clusters.
+"""An in-memory disk that loses unsynced changes, for tests and the simulator.
 
-The rule: it may lose more than a real disk, never less. Every effect (a write, a new size, a name) is volatile until the matching
-`sync`. At a power cut any subset of the volatile effects survives, in any combination, and a write may survive in part. A sync
-that fails drops the data that it should have written, as Linux does, and the next one succeeds without it.
+The disk may lose more than a real one, never less. Every effect (a write, a resize, a directory change) is volatile
+until the matching `sync`. Any subset of the volatile effects can survive a power cut, and a write can survive in part.
+A failed sync drops its data, as on Linux, and the next sync succeeds without that data.
 
-`before` is called ahead of every step and may raise: an OSError to inject a fault, or another exception to end the test's run
-there. `after_kill` and `after_power_cut` return a new disk, as the next process would find it.
-
-This module does not know what the files mean, and has no randomness of its own.
+`MemoryDisk.before` is called before every operation. It may raise OSError to inject a fault, or another exception to
+end the run there. `after_kill` and `after_power_cut` return the disk as the next process would find it.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Write(NamedTuple):
-    """Bytes written to a file."""
+    """A recorded write of bytes to a file."""
 
     inode: int
     offset: int
@@ -34,14 +32,14 @@ class Write(NamedTuple):
 
 
 class Resize(NamedTuple):
-    """A new size of a file; longer: zeros."""
+    """A recorded change of a file's size; added bytes are zeros."""
 
     inode: int
     size: int
 
 
 class Link(NamedTuple):
-    """A name in a directory now means this file (created, or renamed from `old`)."""
+    """A recorded creation of a file name, or a rename from `old`."""
 
     path: Path
     name: str
@@ -50,7 +48,7 @@ class Link(NamedTuple):
 
 
 class Unlink(NamedTuple):
-    """A name was removed."""
+    """A recorded removal of a file name."""
 
     path: Path
     name: str
@@ -60,7 +58,7 @@ Effect = Write | Resize | Link | Unlink
 
 
 class Step(NamedTuple):
-    """What is about to happen. `call`: create, rename, remove, sync directory, write, reserve, sync."""
+    """A disk operation that is about to run: create, rename, remove, sync directory, write, reserve or sync."""
 
     call: str
     name: str
@@ -68,7 +66,7 @@ class Step(NamedTuple):
 
 @dataclass(slots=True)
 class _State:
-    """Names and bytes, either as the process sees them or as they are on the platter."""
+    """File names and contents, either in the page cache or on durable storage."""
 
     names: dict[Path, dict[str, int]] = field(default_factory=dict)
     bytes: dict[int, bytearray] = field(default_factory=dict)
@@ -104,12 +102,12 @@ class _State:
 
 
 class MemoryDisk:
-    """Implements the Disk port."""
+    """An in-memory disk that simulates process kills, power cuts and I/O errors."""
 
     def __init__(self) -> None:
         self.before: Callable[[Step], None] | None = None
         self.unsynced: list[Effect] = []
-        """What a power cut may lose, in the order in which it was done."""
+        """The changes that a power cut may lose, oldest first."""
         self.steps = 0
         self._seen = _State()
         self._safe = _State()
@@ -117,21 +115,22 @@ class MemoryDisk:
         self._locks: dict[tuple[Path, str], str] = {}
 
     def directory(self, path: Path) -> MemoryDirectory:
+        """Open the directory at `path`, creating it if necessary."""
         for state in (self._seen, self._safe):
             state.names.setdefault(path, {})
         return MemoryDirectory(self, path)
 
-    # -- what remains ------------------------------------------------------------------------
+    # Crashes.
 
     def after_kill(self) -> MemoryDisk:
-        """The process died, the machine did not: all is there, and as volatile as before."""
+        """Return a copy of the disk after a process kill: unsynced changes remain visible and volatile."""
         disk = MemoryDisk()
         disk._seen, disk._safe = self._seen.copy(), self._safe.copy()
         disk.unsynced, disk._inodes = list(self.unsynced), self._inodes
         return disk
 
     def after_power_cut(self, survivors: Iterable[Effect] = ()) -> MemoryDisk:
-        """Only what was synced, and `survivors`: effects out of `unsynced`, whole or in part."""
+        """Return a copy of the disk with only the synced data and the unsynced changes in `survivors`."""
         disk = MemoryDisk()
         disk._safe, disk._inodes = self._safe.copy(), self._inodes
         for effect in survivors:
@@ -140,14 +139,19 @@ class MemoryDisk:
         return disk
 
     def power_cuts(self, *, effects_max: int = 6, stride: int = 1) -> Iterator[MemoryDisk]:
-        """Every subset of the unsynced effects; and every write of each, torn at every `stride`-th byte
-        (its beginning survives, or its end), with all of the others and with none.
+        """Yield the disk states that a power cut could leave.
 
-        Raises ValueError above `effects_max`: the caller's steps are too coarse to be enumerated.
+        These are all subsets of the unsynced effects, and each write torn at every `stride`-th byte. A torn write keeps
+        its beginning or its end, and is combined with all other effects and with none.
+
+        Raises:
+            ValueError: There are more than `effects_max` unsynced effects.
         """
         effects = self.unsynced
         if len(effects) > effects_max:
-            raise ValueError(f"{len(effects)} unsynced effects; {effects_max} can be enumerated")
+            raise ValueError(
+                f"cannot enumerate {len(effects)} unsynced changes; the limit is {effects_max}"
+            )
         for chosen in itertools.product((False, True), repeat=len(effects)):
             yield self.after_power_cut(itertools.compress(effects, chosen))
         for position, effect in enumerate(effects):
@@ -157,37 +161,42 @@ class MemoryDisk:
                 yield self.after_power_cut([torn])
                 yield self.after_power_cut([*effects[:position], torn, *effects[position + 1 :]])
 
-    # -- direct access, for tests that damage or inspect --------------------------------------
+    # Direct access for tests.
 
     def contents(self, path: Path, name: str) -> bytes:
-        """The file as the process sees it."""
+        """Return a file's contents, including unsynced writes."""
         return bytes(self._seen.bytes[self._seen.names[path][name]])
 
     def damage(self, path: Path, name: str, data: bytes) -> None:
-        """Replace a file's bytes, in the cache and, if it was ever there, on the disk: decay, or an editor."""
+        """Overwrite a file's cached and durable contents to simulate corruption."""
         inode = self._seen.names[path][name]
         for state in (self._seen, self._safe):
             if inode in state.bytes:
                 state.bytes[inode] = bytearray(data)
 
-    # -- used by directories and files --------------------------------------------------------
+    # Used by directories and files.
 
     def step(self, call: str, name: str) -> None:
+        """Count a disk operation and call the fault injection hook."""
         self.steps += 1
         if self.before is not None:
             self.before(Step(call, name))
 
     def do(self, effect: Effect) -> None:
+        """Apply a change to the cache and record it as unsynced."""
         self._seen.take(effect)
         self.unsynced.append(effect)
 
     def new_inode(self) -> int:
+        """Allocate an unused inode number."""
         self._inodes += 1
         return self._inodes
 
     def settle(self, synced: int | Path | None = None, *, is_lost: bool = False) -> None:
-        """A sync of a file or a directory, or of all: the effects on it are safe from now on, or lost for good. Each effect begins
-        with what it is on."""
+        """Make the unsynced changes of one inode or directory durable, or discard them if `is_lost`.
+
+        With `synced=None`, all changes are affected. The first field of each effect is its inode or directory.
+        """
         left = []
         for effect in self.unsynced:
             if synced is not None and effect[0] != synced:
@@ -204,7 +213,7 @@ def _torn(write: Write, stride: int) -> Iterator[Write]:
 
 
 class MemoryDirectory:
-    """Implements the Directory port."""
+    """A directory on the in-memory disk."""
 
     def __init__(self, disk: MemoryDisk, path: Path) -> None:
         self.path = path
@@ -216,45 +225,53 @@ class MemoryDirectory:
         return self._disk._seen.names[self.path]
 
     def names(self) -> list[str]:
+        """Return the sorted file names in the directory."""
         return sorted(self._names)
 
     def create(self, name: str) -> MemoryFile:
+        """Create an empty file, replacing any file with that name."""
         self._disk.step("create", name)
-        inode = self._disk.new_inode()  # also where the name exists: the old bytes may come back
+        inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
         self._disk.do(Link(self.path, name, inode))
         return MemoryFile(self._disk, name, inode)
 
     def open(self, name: str) -> MemoryFile:
+        """Open an existing file, or raise FileNotFoundError."""
         if name not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self.path / name))
         return MemoryFile(self._disk, name, self._names[name])
 
     def rename(self, old: str, new: str) -> None:
+        """Rename a file, replacing any file with the new name."""
         self._disk.step("rename", new)
         self._disk.do(Link(self.path, new, self._names[old], old))
 
     def remove(self, name: str) -> None:
+        """Remove a file from the directory."""
         self._disk.step("remove", name)
         self._disk.do(Unlink(self.path, name))
 
     def sync(self) -> None:
+        """Make the directory's file names durable."""
         self._disk.step("sync directory", "")
         self._disk.settle(self.path)
 
     def lock(self, name: str, holder: str) -> None:
+        """Take the named lock file, or raise if it is already held."""
         if (self.path, name) in self._disk._locks:
             raise Locked(self._disk._locks[self.path, name])
         self._disk._locks[self.path, name] = holder
         self._locked.add(name)
 
     def close(self) -> None:
+        """Release the lock files taken through this directory."""
         for name in self._locked:
             del self._disk._locks[self.path, name]
         self._locked.clear()
 
 
 class MemoryFile:
-    """Implements the File port."""
+    """An open file on the in-memory disk."""
 
     def __init__(self, disk: MemoryDisk, name: str, inode: int) -> None:
         self.name = name
@@ -266,21 +283,26 @@ class MemoryFile:
         return self._disk._seen.bytes[self._inode]
 
     def size(self) -> int:
+        """Return the file's size in bytes."""
         return len(self._bytes)
 
     def read(self, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes of the file, starting at `offset`."""
         return bytes(self._bytes[offset : offset + length])
 
     def write(self, offset: int, data: bytes) -> None:
+        """Write `data` to the file at `offset`, without syncing."""
         self._disk.step("write", self.name)
         self._disk.do(Write(self._inode, offset, bytes(data)))
 
     def reserve(self, size: int) -> None:
+        """Extend the file with zeros to at least `size` bytes."""
         if len(self._bytes) < size:
             self._disk.step("reserve", self.name)
             self._disk.do(Resize(self._inode, size))
 
     def sync(self) -> None:
+        """Make the file's changes durable, or lose them if an I/O error is injected."""
         try:
             self._disk.step("sync", self.name)
         except OSError:
@@ -289,4 +311,4 @@ class MemoryFile:
         self._disk.settle(self._inode)
 
     def close(self) -> None:
-        """Closing syncs nothing."""
+        """Close the file without syncing it."""

@@ -1,5 +1,6 @@
-"""A log without Raft: several hosts on one shared list. A test does by hand what the engine does over sockets and disks: it
-chooses the leader, loses messages, and delays nodes. Public, so that programs built on `Host` can be tested.
+"""A fake replicated log without Raft, for testing programs that implement `Host`.
+
+All hosts share one list of entries. The test chooses the leader, drops messages and delays nodes.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from holdfast_coordinator.raft.ports import UNFINISHED, Host, PayloadReader, Sto
 
 
 class ScriptedEngine:
-    """Fulfils `EnginePort` for one host on an `ScriptedLog`."""
+    """A fake Raft engine that connects one host to a test-controlled `ScriptedLog`."""
 
     def __init__(self, log: ScriptedLog, name: str, host: Host) -> None:
         self.log = log
@@ -26,76 +27,97 @@ class ScriptedEngine:
 
     @property
     def is_leader(self) -> bool:
+        """Whether the test has made this node the leader."""
         return self.log.leader == self.name
 
     @property
     def term(self) -> int:
+        """The current term of the shared log."""
         return self.log.term
 
     @property
     def last_index(self) -> int:
+        """The index of the last log entry."""
         return len(self.log.entries)
 
     @property
     def commit_index(self) -> int:
+        """The index of the last committed log entry."""
         return self.log.committed
 
     @property
     def match_index(self) -> Mapping[str, int]:
+        """The peers' replication progress, which is always empty in this fake."""
         return {}
 
     @property
     def connected_peers(self) -> frozenset[str]:
+        """The names of all other nodes attached to the shared log."""
         return frozenset(self.log.engines) - {self.name}
 
     @property
     def rejected(self) -> Mapping[str, int]:
+        """Counts of rejected peer messages, which are always empty in this fake."""
         return {}
 
     @property
     def storage(self) -> StorageStatus:
+        """Journal and snapshot statistics, which are always zero in this fake."""
         return StorageStatus()
 
     @property
     def members_index(self) -> int:
+        """The log index of the membership entry, which is always 0 in this fake."""
         return 0
 
     async def start(self) -> None:
-        return None
+        """Start the fake engine, which has nothing to open."""
 
     async def stop(self) -> None:
-        return None
+        """Stop the fake engine, which has nothing to close."""
 
     async def step_down(self) -> str:
-        raise AdminRefused("conflict", "a scripted log has the leader that its script says")
+        """Refuse to step down, because the test chooses the leader."""
+        raise AdminRefused("conflict", "a scripted log does not support leadership transfer")
 
     async def add_member(self, member: Member) -> None:
-        raise AdminRefused("conflict", "a scripted log has the members that its script says")
+        """Refuse to add a member, because the test chooses the members."""
+        raise AdminRefused("conflict", "a scripted log does not support membership changes")
 
     async def remove_member(self, name: str) -> None:
-        raise AdminRefused("conflict", "a scripted log has the members that its script says")
+        """Refuse to remove a member, because the test chooses the members."""
+        raise AdminRefused("conflict", "a scripted log does not support membership changes")
 
     def move_peer(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
+        """Record a peer's new address for the test to inspect."""
         self.moved[name] = address
 
     async def open_backup(self) -> tuple[bytes, PayloadReader]:
-        raise AdminRefused("conflict", "a log without a disk has no snapshots")
+        """Refuse to make a backup, because the fake log has no snapshots."""
+        raise AdminRefused("conflict", "a scripted log has no snapshots to back up")
 
     async def replace_node(self, name: str) -> None:
-        raise AdminRefused("conflict", f"a scripted log knows no directories, so none of {name}")
+        """Refuse to replace a node, because the fake log has no data directories."""
+        raise AdminRefused("conflict", f"cannot replace {name}: a scripted log has no disks")
 
     def wake(self) -> None:
+        """Append the leader's pending entries immediately."""
         self.log.propose()
 
     def send(self, peer: str, payload: bytes) -> bool:
+        """Queue an application message for the next `ScriptedLog.deliver`."""
         self.log.messages.append((self.name, peer, payload))
         return True
 
 
 class ScriptedLog:
-    """`attach` each host, `elect` one, then `step` until nothing moves. Nodes named in `frozen` neither receive nor apply."""
+    """A shared fake log whose elections, deliveries and commits a test triggers explicitly.
+
+    Call `attach` for each host, `elect` a leader, then `step` until nothing changes. Nodes in `frozen` neither receive
+    messages nor apply entries.
+    """
 
     def __init__(self) -> None:
         self.entries: list[tuple[int, bytes]] = []
@@ -107,11 +129,12 @@ class ScriptedLog:
         self.frozen: set[str] = set()
 
     def attach(self, name: str, host: Host) -> ScriptedEngine:
+        """Add a host to the log, and return its fake engine."""
         self.engines[name] = ScriptedEngine(self, name, host)
         return self.engines[name]
 
     def elect(self, leader: str | None) -> None:
-        """The next term begins, with or without a leader, and everybody who is not frozen hears of it."""
+        """Start the next term with the given leader, or with none, and notify every node that is not frozen."""
         self.term += 1
         self.leader = leader
         for name in sorted(self.engines):
@@ -120,19 +143,21 @@ class ScriptedLog:
                 self.engines[name].host.on_leader(leader, self.term)
 
     def propose(self) -> None:
+        """Append the leader's pending entries to the log."""
         if self.leader is None or self.leader in self.frozen:
             return
         while (payload := self.engines[self.leader].host.next_batch(self.term)) is not None:
             self.entries.append((self.term, payload))
 
     def deliver(self) -> None:
+        """Deliver the queued application messages, dropping those for frozen nodes."""
         messages, self.messages = self.messages, []
         for sender, receiver, payload in messages:
             if receiver not in self.frozen:
                 self.engines[receiver].host.on_message(sender, payload)
 
     def apply(self) -> None:
-        """Commit everything, and apply it wherever it has not been."""
+        """Commit all entries, and apply them on every node that is not frozen."""
         self.committed = len(self.entries)
         for name in sorted(self.engines):
             engine = self.engines[name]
@@ -142,10 +167,11 @@ class ScriptedLog:
                 term, payload = self.entries[engine.applied_index]
                 engine.applied_index += 1
                 if engine.host.apply(engine.applied_index, term, payload) is UNFINISHED:
-                    engine.applied_index -= 1  # it continues in the next step
+                    engine.applied_index -= 1  # the entry continues in the next step
                     break
 
     def step(self) -> None:
+        """Deliver messages, append proposals and apply entries, once each."""
         self.deliver()
         self.propose()
         self.apply()
