@@ -172,9 +172,9 @@ class TestD20OldAnswersAreNoNews:
         three.cluster.run_for(0.15)
         three.clock.now += 5  # nobody ran; the answers are on their way
         node = three.kernel(leader)
-        assert all(three.cluster.on_the_way(other, leader) for other in others)
+        assert all(three.cluster.messages_in_flight(other, leader) for other in others)
         for other in others:
-            for message in three.cluster.on_the_way(other, leader):
+            for message in three.cluster.messages_in_flight(other, leader):
                 node.receive(other, message)
         node.tick()
         assert not node.is_leader
@@ -244,7 +244,7 @@ class TestD2InAWholeCluster:
         while len(told) < TOLD:
             _deliver_next(three.cluster, leader, follower)
             told = three.hosts[leader].payloads
-        for _ in range(min(more, len(three.cluster.on_the_way(leader, follower)))):
+        for _ in range(min(more, len(three.cluster.messages_in_flight(leader, follower)))):
             three.cluster.deliver_one(leader, follower)
         three.crash(leader)
         three.cluster.heal_all()
@@ -268,7 +268,7 @@ def _open_a_gap(cluster: Cluster, leader: str, put: Callable[[int], None]) -> st
     for item in range(20, 23):
         put(item)
         cluster.run_for(0.0005)
-    while not any(cluster.on_the_way(follower, leader)):
+    while not any(cluster.messages_in_flight(follower, leader)):
         cluster.run_for(0.0001)
     cluster.hold(leader, follower)
     for item in range(23, 26):
@@ -278,7 +278,7 @@ def _open_a_gap(cluster: Cluster, leader: str, put: Callable[[int], None]) -> st
 
 
 def _deliver_next(cluster: Cluster, leader: str, follower: str) -> None:
-    while not cluster.on_the_way(leader, follower):
+    while not cluster.messages_in_flight(leader, follower):
         cluster.run_for(0.01)
     cluster.deliver_one(leader, follower)
     cluster.run_for(0.002)
@@ -367,7 +367,7 @@ def test_a_peer_that_is_far_behind_gets_its_backlog_in_portions() -> None:
     three.cluster.run_for(0.004)
     waiting = sum(
         len(command)
-        for message in three.cluster.on_the_way(leader, other)
+        for message in three.cluster.messages_in_flight(leader, other)
         if isinstance(message, Append)
         for _, command in message.entries
     )

@@ -11,7 +11,7 @@ from raft_schedules import Shielded, append, kernel, say
 from test_deviations import ack, lead
 
 from holdfast_coordinator.raft.core.messages import Ack
-from holdfast_coordinator.raft.core.pysyncobj_adapter import Port
+from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport
 from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 
@@ -20,14 +20,14 @@ def test_the_library_handles_every_append_acknowledgement_and_commit(
 ) -> None:
     """Each of 20 entries passes the library's transport to both followers and back, and commits in a tick of the library."""
     counts: Counter[str] = Counter()
-    send, deliver, tick = Port.send, Port.deliver, SyncObj.doTick
+    send, deliver, tick = KernelTransport.send, KernelTransport.deliver, SyncObj.doTick
 
-    def count_sent(port: Port, node: Any, message: dict[str, Any]) -> bool:
+    def count_sent(port: KernelTransport, node: Any, message: dict[str, Any]) -> bool:
         counts["entries sent"] += len(message.get("entries", ()))
         counts["acks sent"] += message["type"] == "next_node_idx"
         return send(port, node, message)
 
-    def count_received(port: Port, peer: str, message: dict[str, Any]) -> None:
+    def count_received(port: KernelTransport, peer: str, message: dict[str, Any]) -> None:
         counts["entries received"] += len(message.get("entries", ()))
         counts["acks received"] += message["type"] == "next_node_idx"
         deliver(port, peer, message)
@@ -39,8 +39,8 @@ def test_the_library_handles_every_append_acknowledgement_and_commit(
 
     three = Shielded()
     leader = three.elect()
-    monkeypatch.setattr(Port, "send", count_sent)
-    monkeypatch.setattr(Port, "deliver", count_received)
+    monkeypatch.setattr(KernelTransport, "send", count_sent)
+    monkeypatch.setattr(KernelTransport, "deliver", count_received)
     monkeypatch.setattr(SyncObj, "doTick", count_commits)
     for _ in range(20):
         three.propose(leader, b"entry")

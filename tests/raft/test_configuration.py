@@ -15,14 +15,14 @@ from holdfast_coordinator.raft.membership.configuration import (
     PORT_MAX,
     SNAPSHOT_MAGIC,
     Configuration,
+    ConfigurationDecodeError,
     Electorate,
     Member,
-    Unreadable,
-    founders,
+    decode_configuration,
+    encode_members,
+    initial_configuration,
     is_majority,
-    located,
-    pack,
-    unpack,
+    resolve_member_addresses,
     unwrap,
     wrap,
 )
@@ -32,7 +32,7 @@ TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" *
 
 def test_a_snapshot_says_who_belongs_only_if_that_ever_changed() -> None:
     """Snapshots of a cluster that never changed have the bytes that they always had."""
-    assert wrap(None, b"state") == wrap(founders(["n1"]), b"state") == b"state"
+    assert wrap(None, b"state") == wrap(initial_configuration(["n1"]), b"state") == b"state"
     assert unwrap(b"state") == (None, b"state")
     changed = Configuration(17, TWO, epoch=2)
     assert unwrap(wrap(changed, b"state")) == (changed, b"state")
@@ -42,7 +42,7 @@ def test_a_name_may_be_one_letter() -> None:
     """And as long as a file name."""
     for name in ("a", "n" * 64):
         members = (Member(name),)
-        assert unpack(1, pack(members, 0)).members == members
+        assert decode_configuration(1, encode_members(members, 0)).members == members
 
 
 def fields(**changed: object) -> list[object]:
@@ -69,18 +69,18 @@ def fields(**changed: object) -> list[object]:
 )
 def test_what_no_leader_writes_is_refused(members: list[object]) -> None:
     """Nobody, one twice, no order, no vote, a field out of range, or too many."""
-    with pytest.raises(Unreadable):
-        unpack(1, msgpack.packb([1, 0, members]))
+    with pytest.raises(ConfigurationDecodeError):
+        decode_configuration(1, msgpack.packb([1, 0, members]))
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_refused_or_mean_what_they_say(data: bytes) -> None:
     """Nothing else is raised."""
     try:
-        found = unpack(1, data)
-    except Unreadable:
+        found = decode_configuration(1, data)
+    except ConfigurationDecodeError:
         return
-    assert unpack(1, pack(found.members, found.epoch)) == found
+    assert decode_configuration(1, encode_members(found.members, found.epoch)) == found
 
 
 LARGEST = {
@@ -92,9 +92,9 @@ LARGEST = {
 def test_the_largest_members_fit() -> None:
     """As many as there may be, each with the longest names, and the last epoch."""
     for changed in ({key: value} for key, value in LARGEST.items()):
-        assert len(unpack(1, msgpack.packb([1, 0, [fields(**changed)]])).members) == 1
+        assert len(decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]])).members) == 1
     members = [fields(**LARGEST | {"name": f"{n}" * NAME_BYTES_MAX}) for n in range(MEMBERS_MAX)]
-    found = unpack(1, msgpack.packb([1, NUMBER_MAX - 1, members]))
+    found = decode_configuration(1, msgpack.packb([1, NUMBER_MAX - 1, members]))
     assert (len(found.members), found.epoch) == (MEMBERS_MAX, NUMBER_MAX - 1)
 
 
@@ -107,11 +107,11 @@ def test_the_largest_members_fit() -> None:
 )  # fmt: skip
 def test_one_further_is_refused(changed: dict[str, object]) -> None:
     """Of each field; and of the epoch."""
-    with pytest.raises(Unreadable):
-        unpack(1, msgpack.packb([1, 0, [fields(**changed)]]))
+    with pytest.raises(ConfigurationDecodeError):
+        decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]]))
     for epoch in (-1, NUMBER_MAX):
-        with pytest.raises(Unreadable):
-            unpack(1, msgpack.packb([1, epoch, [fields()]]))
+        with pytest.raises(ConfigurationDecodeError):
+            decode_configuration(1, msgpack.packb([1, epoch, [fields()]]))
 
 
 def test_half_of_the_voters_are_no_majority() -> None:
@@ -120,20 +120,20 @@ def test_half_of_the_voters_are_no_majority() -> None:
     assert not is_majority(["n1", "n2", "n2", "n9"], four)
     assert is_majority(["n1", "n2", "n3"], four)
     assert not is_majority([], frozenset())
-    assert not Electorate("n1", four).decides(["n2"])
-    assert Electorate("n1", four).decides(["n2", "n4"])
-    assert not Electorate("n9", four).decides(["n2", "n4"])
+    assert not Electorate("n1", four).has_quorum_with(["n2"])
+    assert Electorate("n1", four).has_quorum_with(["n2", "n4"])
+    assert not Electorate("n9", four).has_quorum_with(["n2", "n4"])
 
 
 def test_a_later_cluster_yml_knows_better_where_nodes_are() -> None:
     """Than the log does; one of the same epoch does not, unless the members were never written."""
     places = {"n1": Member("n1", ("new", 1), "http://new"), "n9": Member("n9", ("else", 9))}
     written = Configuration(17, TWO, epoch=2)
-    assert located(written, places, 2) == TWO
-    moved = located(written, places, 3)
+    assert resolve_member_addresses(written, places, 2) == TWO
+    moved = resolve_member_addresses(written, places, 3)
     assert [(each.raft, each.http) for each in moved] == [(("new", 1), "http://new"), (("", 0), "")]
     assert moved[0].directory == TWO[0].directory
-    assert located(founders(["n1"]), places, 0) == (places["n1"],)
+    assert resolve_member_addresses(initial_configuration(["n1"]), places, 0) == (places["n1"],)
 
 
 def test_a_configuration_that_is_cut_off_is_refused() -> None:
@@ -141,5 +141,5 @@ def test_a_configuration_that_is_cut_off_is_refused() -> None:
     whole = wrap(Configuration(17, TWO), b"")
     assert unwrap(whole) == (Configuration(17, TWO), b"")
     for length in range(len(SNAPSHOT_MAGIC), len(whole)):
-        with pytest.raises(Unreadable):
+        with pytest.raises(ConfigurationDecodeError):
             unwrap(whole[:length])

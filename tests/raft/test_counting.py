@@ -9,10 +9,10 @@ from test_membership import Changing
 from holdfast_coordinator.raft.core.messages import Ack
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
 from holdfast_coordinator.raft.membership.peers import (
-    ANOTHER_DIRECTORY,
+    DIRECTORY_MISMATCH,
     MEMBER,
     Introduction,
-    Known,
+    RegisteredDirectory,
 )
 
 
@@ -26,11 +26,11 @@ def test_the_members_say_which_disks_belong() -> None:
         Member("n2", directory=directory_id(2)),
         Member("n3", directory=directory_id(33), admission=7),
     )
-    cluster.kernel("n1")._admission.learn(Configuration(9, members))
-    assert book.known["n2"] == Known(directory_id(2), 0)
-    assert book.known["n3"] == Known(directory_id(33), 7)
+    cluster.kernel("n1")._admission.record_member_directories(Configuration(9, members))
+    assert book.known["n2"] == RegisteredDirectory(directory_id(2), 0)
+    assert book.known["n3"] == RegisteredDirectory(directory_id(33), 7)
     old = Introduction(bytes.fromhex(directory_id(3)), state=MEMBER)
-    assert book.judge("n3", old).code == ANOTHER_DIRECTORY
+    assert book.judge("n3", old).code == DIRECTORY_MISMATCH
 
 
 def test_who_gets_a_vote_may_use_it_also_if_its_disk_was_replaced_meanwhile() -> None:
@@ -42,7 +42,7 @@ def test_who_gets_a_vote_may_use_it_also_if_its_disk_was_replaced_meanwhile() ->
     cluster.change("n4", adds=True)
     cluster.knock()
     for _ in range(1_000):
-        if kernel._membership._round is not None:
+        if kernel._membership._catch_up_round is not None:
             break
         cluster.run_for(0.001)
         cluster.knock()

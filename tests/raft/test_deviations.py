@@ -30,7 +30,7 @@ from holdfast_coordinator.raft.core.messages import (
     VoteRequest,
     decode,
 )
-from holdfast_coordinator.raft.core.replication import COMMIT_TOLD_WITHIN_SECONDS
+from holdfast_coordinator.raft.core.replication import COMMIT_NOTICE_DELAY_SECONDS
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
@@ -416,9 +416,9 @@ class TestD15RepliesToAnEarlierLife:
     def test_ours_has_no_such_message(self, clock: VirtualClock) -> None:
         """Commands are not forwarded inside the library, and nothing else is in the schema."""
         follower = kernel("n1", TWO, clock=clock)
-        with pytest.raises(EngineFailure, match="misassembled"):
+        with pytest.raises(EngineFailure, match="this is a bug in Holdfast"):
             follower._raft._applyCommand(b"x", None, 0)
-        follower._library_sends("n2", {"type": "apply_command", "command": b"x"})
+        follower._queue_library_message("n2", {"type": "apply_command", "command": b"x"})
         assert say(follower) == []
         for kind in range(7, 300):
             with pytest.raises(MessageError):
@@ -781,7 +781,7 @@ class TestNeedlessRounds:
         leader.tick()
         assert say(leader) == []
         told_by = leader.next_deadline() or 0
-        assert clock.now < told_by <= clock.now + COMMIT_TOLD_WITHIN_SECONDS
+        assert clock.now < told_by <= clock.now + COMMIT_NOTICE_DELAY_SECONDS
         clock.now = told_by
         leader.tick()
         return told_by
@@ -837,7 +837,7 @@ class TestNeedlessRounds:
     ) -> None:
         """Such as the end of a long entry."""
         leader, _ = self.committing(clock)
-        leader._replication.committed({"n2"})
+        leader._replication.schedule_commit_notice({"n2"})
         assert (leader.next_deadline() or 0) <= clock.now
         leader.tick()
         assert {peer for peer, m in say(leader) if type(m) is Append} == {"n2", "n3"}

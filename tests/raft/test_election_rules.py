@@ -7,9 +7,9 @@ from one_node import HEARTBEAT, JUST, LONGEST, SHORTEST, Node, follower, leader
 from raft_schedules import append, own
 
 from holdfast_coordinator.raft.core.election import (
-    EARLY_ELECTION_PARTS,
-    EARLY_RETRY_PARTS,
-    LEADER_LEASE_PART,
+    EARLY_ELECTION_TIMEOUT_FRACTIONS,
+    EARLY_RETRY_TIMEOUT_FRACTIONS,
+    LEADER_LEASE_FRACTION,
 )
 from holdfast_coordinator.raft.core.messages import (
     Ack,
@@ -53,12 +53,12 @@ class TestWhenItStarts:
         node = follower()
         node.dice.falls = falls
         node.kernel.peer_disconnected("n2")
-        low, high = EARLY_ELECTION_PARTS
+        low, high = EARLY_ELECTION_TIMEOUT_FRACTIONS
         first = node.kernel.next_deadline()
         assert first == pytest.approx(node.clock.now + low + falls * (high - low))
         assert node.after(first - node.clock.now) == []
         assert node.after(JUST) == [("n3", PreVoteRequest(2, 2, 1))]
-        low, high = EARLY_RETRY_PARTS
+        low, high = EARLY_RETRY_TIMEOUT_FRACTIONS
         assert node.kernel.next_deadline() == pytest.approx(
             node.clock.now + low + falls * (high - low)
         )
@@ -196,7 +196,7 @@ class TestPreVotes:
 
 
 class TestTheLeaderLease:
-    LEASE = SHORTEST * LEADER_LEASE_PART
+    LEASE = SHORTEST * LEADER_LEASE_FRACTION
 
     def test_a_follower_that_hears_its_leader_gives_no_vote(self) -> None:
         """Until most of an election time has passed, and no longer."""

@@ -138,7 +138,7 @@ class TestD22Backtracking:
     """A follower whose log departs from the leader's, or ends far before it."""
 
     def _append_requests(self, three: Shielded, peer: str, leader: str) -> list[Append]:
-        return [m for m in three.cluster.on_the_way(leader, peer) if isinstance(m, Append)]
+        return [m for m in three.cluster.messages_in_flight(leader, peer) if isinstance(m, Append)]
 
     def test_two_hundred_divergent_entries_cost_a_few_round_trips(self) -> None:
         """The old leader wrote them alone, cut off; it follows within two heartbeats."""
@@ -215,7 +215,7 @@ class TestD36LeadershipTransfer:
         three.propose(leader, b"x")
         three.kernel(leader).transfer_leadership()
         three.cluster.run_for(0.05)
-        sent = [three.cluster.on_the_way(leader, other) for other in others(three, leader)]
+        sent = [three.cluster.messages_in_flight(leader, other) for other in others(three, leader)]
         assert not any(isinstance(m, TimeoutNow) for messages in sent for m in messages)
         for other in others(three, leader):
             three.cluster.let_go(leader, other)

@@ -324,7 +324,7 @@ async def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path: Path) 
     [
         ({"node": "n7"}, "not among the members"),
         ({"heartbeat_ms": 50, "election_ms": (100, 200)}, "below a third"),
-        ({"election_ms": (200, 100)}, "must rise"),
+        ({"election_ms": (200, 100)}, "must be below the maximum"),
         ({"cluster": "x" * 256}, "over 255 bytes"),
     ],
 )
@@ -401,32 +401,34 @@ class TestSeams:
 
     def test_the_installed_library_is_right(self) -> None:
         """Otherwise the rest of the suite would mean nothing."""
-        pysyncobj_adapter.check_seams()
+        pysyncobj_adapter.check_library_compatibility()
 
     def test_another_version_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The sentence says which one to install."""
         monkeypatch.setattr(pysyncobj_adapter, "VERSION", "0.3.18")
         with pytest.raises(EngineFailure, match=r"install pysyncobj==0\.3\.17"):
-            pysyncobj_adapter.check_seams()
+            pysyncobj_adapter.check_library_compatibility()
 
-    @pytest.mark.parametrize("name", pysyncobj_adapter.METHOD_SEAMS)
+    @pytest.mark.parametrize("name", pysyncobj_adapter.REQUIRED_METHODS)
     def test_a_missing_method_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """Each that is replaced or called."""
         monkeypatch.delattr(pysyncobj_adapter.library.SyncObj, name)
         with pytest.raises(EngineFailure, match=name):
-            pysyncobj_adapter.check_seams()
+            pysyncobj_adapter.check_library_compatibility()
 
-    @pytest.mark.parametrize("name", pysyncobj_adapter.MODULE_SEAMS)
+    @pytest.mark.parametrize("name", pysyncobj_adapter.REQUIRED_GLOBALS)
     def test_a_missing_name_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         """Each that is patched."""
         monkeypatch.delattr(pysyncobj_adapter.library, name)
         with pytest.raises(EngineFailure, match=name):
-            pysyncobj_adapter.check_seams()
+            pysyncobj_adapter.check_library_compatibility()
 
     def test_a_missing_attribute_is_named(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Checked on the object that is made, before it is used."""
         monkeypatch.setattr(
-            library, "ATTRIBUTE_SEAMS", (*pysyncobj_adapter.ATTRIBUTE_SEAMS, "_SyncObj__renamed")
+            pysyncobj_adapter,
+            "REQUIRED_ATTRIBUTES",
+            (*pysyncobj_adapter.REQUIRED_ATTRIBUTES, "_SyncObj__renamed"),
         )
         with pytest.raises(EngineFailure, match="_SyncObj__renamed"):
             kernel("n1", ("n2",), clock=VirtualClock())

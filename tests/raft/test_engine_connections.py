@@ -103,7 +103,7 @@ def test_a_kernel_opens_nothing() -> None:
 
 def test_a_kernel_leaves_the_library_as_it_was() -> None:
     """Its names are replaced only while the node is made. The clock is set before each call."""
-    names = set(pysyncobj_adapter.MODULE_SEAMS) - {"monotonicTime"}
+    names = set(pysyncobj_adapter.REQUIRED_GLOBALS) - {"monotonicTime"}
     before = {name: getattr(pysyncobj_adapter.library, name) for name in names}
     kernel("n1", ("n2",), clock=VirtualClock())
     assert {name: getattr(pysyncobj_adapter.library, name) for name in names} == before

@@ -25,7 +25,7 @@ from holdfast_coordinator.raft.core.messages import (
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
-    ANOTHER_DIRECTORY,
+    DIRECTORY_MISMATCH,
     FOUNDER,
     MEMBER,
     NEW_DIRECTORY,
@@ -157,10 +157,10 @@ class TestD37ALostDiskVotes:
         cluster.kernel(leader).propose_admission(follower, cluster.places[follower].id)
         cluster.round(leader)
         old = Introduction(bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER)
-        assert cluster.books[leader].judge(follower, old).code == ANOTHER_DIRECTORY
+        assert cluster.books[leader].judge(follower, old).code == DIRECTORY_MISMATCH
         cluster.run_for(0.5)
         for name in (leader, third):
-            assert cluster.books[name].judge(follower, old).code == ANOTHER_DIRECTORY
+            assert cluster.books[name].judge(follower, old).code == DIRECTORY_MISMATCH
 
     def test_founders_elect_nobody_before_all_have_met(self) -> None:
         """Two of three would be a majority; but they could not tell the third from its replacement."""
@@ -255,7 +255,7 @@ class TestWhatAnAdmittedNodeMayDo:
     def test_it_remembers_that_over_a_restart(self, newcomer: tuple[Kernel, PeerBook]) -> None:
         """On disk before it votes."""
         _, book = newcomer
-        book.caught_up(commit_index=3, term=4)
+        book.enable_voting_if_caught_up(commit_index=3, term=4)
         again = PeerBook.open(
             book._files, node="n1", directory=directory_id(9), members=NAMES, bootstrap=True
         )
@@ -366,7 +366,7 @@ class TestThePeerBook:
         data = bytearray(place.disk.contents(WHERE, PEERS_NAME))
         data[20] ^= 1
         place.disk.damage(WHERE, PEERS_NAME, bytes(data))
-        with pytest.raises(EngineFailure, match="peers does not check"):
+        with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
             place.open_book("n1", bootstrap=True)
 
     def test_a_node_whose_place_was_taken_stops(self) -> None:

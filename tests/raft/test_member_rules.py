@@ -11,7 +11,13 @@ from test_replication_rules import acknowledge, established, propose
 from holdfast_coordinator.raft.core.messages import Members
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
-from holdfast_coordinator.raft.membership.peers import FOUNDER, MEMBER, Introduction, Known, Verdict
+from holdfast_coordinator.raft.membership.peers import (
+    FOUNDER,
+    MEMBER,
+    Introduction,
+    RegisteredDirectory,
+    Verdict,
+)
 
 N4 = Member("n4", ("there", 4), "http://there:4")
 
@@ -107,7 +113,9 @@ class TestWhatIsRefused:
         for wrong in (Member("n4", ("else", 4), N4.http), Member("n4", N4.raft, "http://else")):
             with pytest.raises(AdminRefused, match="n4 is a member already, at there:4"):
                 node.kernel.change_members(adds=True, member=wrong)
-        with pytest.raises(AdminRefused, match="n9 is no member; the members are n1, n2, n3, n4"):
+        with pytest.raises(
+            AdminRefused, match="n9 is not a member; the members are n1, n2, n3, n4"
+        ):
             node.kernel.change_members(adds=False, member=Member("n9"))
 
     def test_two_nodes_have_two_addresses(self) -> None:
@@ -118,7 +126,7 @@ class TestWhatIsRefused:
             acknowledge(node, "n2", "n3", "n4")
         beat(node)
         for wrong in (Member("n5", N4.raft, "http://else"), Member("n5", ("else", 5), N4.http)):
-            with pytest.raises(AdminRefused, match="n4 is at that address"):
+            with pytest.raises(AdminRefused, match="n4 already uses that address"):
                 node.kernel.change_members(adds=True, member=wrong)
         node.kernel.change_members(adds=True, member=Member("n5", ("else", 5)))
         assert node.kernel.configuration.learner == Member("n5", ("else", 5), votes=False)
@@ -156,9 +164,9 @@ def test_a_configuration_says_which_directories_belong() -> None:
     members = (*members, Member("n9", ("n9", 1)))  # it has not come yet
     cluster.kernel(leader).receive(two, Members(Configuration(17, members)))
     known = cluster.books[leader].known
-    assert known[one] == Known(directory_id(55), 5)
-    assert known["n7"] == Known(directory_id(77), 7)
-    assert known["n8"] == Known(directory_id(88), 0)
+    assert known[one] == RegisteredDirectory(directory_id(55), 5)
+    assert known["n7"] == RegisteredDirectory(directory_id(77), 7)
+    assert known["n8"] == RegisteredDirectory(directory_id(88), 0)
     assert "n9" not in known
 
 
@@ -201,16 +209,16 @@ class TestTheBookOnDisk:
         theirs = Introduction(bytes.fromhex(directory_id(2)), book.introduce().limits, MEMBER)
         book.met("n2", theirs, Verdict(admission=7))
         check()
-        book.learn_founder("n3", directory_id(3))
+        book.record_founder_directory("n3", directory_id(3))
         check()
         book.admit("n3", 9, directory_id(33))
         check()
-        book.caught_up(6, 4)
+        book.enable_voting_if_caught_up(6, 4)
         assert not book.may_vote(8)
-        book.caught_up(7, 4)
+        book.enable_voting_if_caught_up(7, 4)
         check()
         assert [book.may_vote(term) for term in (4, 5)] == [False, True]
-        assert book.known["n3"] == Known(directory_id(33), 9)
+        assert book.known["n3"] == RegisteredDirectory(directory_id(33), 9)
 
     def test_an_admitted_node_counts_for_what_it_has_with_its_admission(self) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
@@ -218,13 +226,13 @@ class TestTheBookOnDisk:
         theirs = Introduction(bytes.fromhex(directory_id(2)), book.introduce().limits, FOUNDER)
         book.met("n2", theirs, Verdict())
         book.admit("n3", 9, directory_id(33))
-        assert book.counts("n2", 1, 1)
-        assert not book.counts("n9", 99, 99)
-        assert [book.counts("n3", *at) for at in ((9, 9), (8, 9), (9, 8), (10, 10))] == [
+        assert book.can_count_ack("n2", 1, 1)
+        assert not book.can_count_ack("n9", 99, 99)
+        assert [book.can_count_ack("n3", *at) for at in ((9, 9), (8, 9), (9, 8), (10, 10))] == [
             True,
             False,
             False,
             True,
         ]
-        book.retiring["n2"] = directory_id(22)
-        assert not book.counts("n2", 99, 99)
+        book.pending_replacements["n2"] = directory_id(22)
+        assert not book.can_count_ack("n2", 99, 99)

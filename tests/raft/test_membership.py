@@ -9,7 +9,7 @@ from gated_cluster import NAMES, WHERE, Gated, Place
 from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import members_command
+from holdfast_coordinator.raft.core.messages import encode_members_entry
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PEERS_NAME, Verdict
@@ -87,7 +87,7 @@ def test_a_cluster_moves_to_three_other_machines() -> None:
         cluster.grow(name)
     for name in NAMES:
         if cluster.elect() == name:
-            with pytest.raises(AdminRefused, match="has to lead first"):
+            with pytest.raises(AdminRefused, match="transfer leadership first"):
                 cluster.change(name, adds=False)
             cluster.kernel(name).transfer_leadership()
             cluster.live(1)
@@ -210,8 +210,8 @@ def test_a_log_that_is_cut_behind_a_change_keeps_it() -> None:
     kernel = Changing().kernel("n1")
     membership = kernel._membership
     for index, name in ((7, "n4"), (9, "n5")):
-        membership.appended(
-            index, members_command([*kernel.configuration.members, place_of(name)], 0)
+        membership.on_entry_appended(
+            index, encode_members_entry([*kernel.configuration.members, place_of(name)], 0)
         )
     membership.cut(7)
     assert kernel.configuration.index == 7
@@ -226,7 +226,7 @@ def test_a_second_change_waits_for_the_first() -> None:
     for name in others:
         cluster.hold(leader, name)
     kernel.change_members(adds=False, member=place_of(others[0]))
-    with pytest.raises(AdminRefused, match="another change is under way"):
+    with pytest.raises(AdminRefused, match="another membership change is in progress"):
         kernel.change_members(adds=False, member=place_of(others[1]))
     assert len(cluster.voters(leader)) == 3
 
@@ -237,7 +237,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed() -> None:
     cluster.run_until(lambda: any(cluster.kernel(n).is_leader for n in NAMES), within=10)
     leader = next(name for name in NAMES if cluster.kernel(name).is_leader)
     assert not cluster.kernel(leader).has_own_term_commit
-    with pytest.raises(AdminRefused, match="elected a moment ago"):
+    with pytest.raises(AdminRefused, match="has not committed an entry yet"):
         cluster.kernel(leader).change_members(
             adds=False, member=place_of("n2" if leader == "n1" else "n1")
         )
@@ -252,7 +252,7 @@ def test_a_node_that_the_others_need_stays() -> None:
     cluster.live(1)
     cluster.crash(gone)
     cluster.run_for(0.6)
-    with pytest.raises(AdminRefused, match=f"without {needed} the cluster could decide nothing"):
+    with pytest.raises(AdminRefused, match=f"removing {needed} would leave no quorum"):
         cluster.change(needed, adds=False)
     cluster.change(gone, adds=False)
     cluster.live(0.5)
@@ -315,9 +315,9 @@ def test_another_cluster_yml_at_the_upgrade_makes_no_other_majority() -> None:
     book = place.open_book("n1", bootstrap=True)
     for number, name in ((2, "n2"), (3, "n3")):
         book.met(name, Place(number).open_book(name, bootstrap=True).introduce(), Verdict())
-    fields = book._fields()
+    fields = book._stored_fields()
     del fields["founders"]
-    book._fields = lambda: fields  # type: ignore[method-assign]
+    book._stored_fields = lambda: fields  # type: ignore[method-assign]
     book._save()
     before = place.disk.contents(WHERE, PEERS_NAME)
     for members in ((*NAMES, "n4", "n5"), NAMES, ("n1", "n2")):

@@ -10,8 +10,8 @@ from one_node import HEARTBEAT, JUST, LONGEST, SHORTEST, Node, follower, leader
 from raft_schedules import append, own
 
 from holdfast_coordinator.raft.core.leadership_transfer import (
-    TRANSFER_REPEAT_SECONDS,
-    TRANSFER_SECONDS,
+    TRANSFER_RETRY_SECONDS,
+    TRANSFER_TIMEOUT_SECONDS,
 )
 from holdfast_coordinator.raft.core.messages import (
     Ack,
@@ -311,8 +311,10 @@ class TestATransferOfTheLeadership:
         assert {peer for peer, _ in asked} == {"n3"}
         times = [at for _, at in asked]
         pauses = [after - before for before, after in itertools.pairwise(times)]
-        assert set(pauses) == {TRANSFER_REPEAT_SECONDS}
-        assert TRANSFER_SECONDS < node.clock.now - began <= TRANSFER_SECONDS + 1 / 32
+        assert set(pauses) == {TRANSFER_RETRY_SECONDS}
+        assert (
+            TRANSFER_TIMEOUT_SECONDS < node.clock.now - began <= TRANSFER_TIMEOUT_SECONDS + 1 / 32
+        )
         assert list(node.host.queue) == [b"b"]
         node.after(0)
         assert not node.host.queue

@@ -7,7 +7,7 @@ import pytest
 from holdfast_coordinator.raft.core.message_filter import (
     Fresh,
     Gap,
-    Present,
+    NoNewEntries,
     Voters,
     next_index_after_reset,
     normalise,
@@ -35,11 +35,11 @@ LOG = log(5, 1, 1, 3, 3, 3)
     [
         # It does not connect: the leader goes on behind the end.
         (append(10, 3), Gap(10)),
-        (append(9, 3), Present(9)),
+        (append(9, 3), NoNewEntries(9)),
         # All of it is there, or a part of it, or it is in the snapshot.
-        (append(5, 1, 1, 3), Present(7)),
-        (append(3, 1, 1, 1), Present(5)),
-        (append(2, 0, 1), Present(3)),
+        (append(5, 1, 1, 3), NoNewEntries(7)),
+        (append(3, 1, 1, 1), NoNewEntries(5)),
+        (append(2, 0, 1), NoNewEntries(3)),
         # New entries behind the end.
         (append(9, 3, 4), Fresh(9, 3, [(b"4", 10, 4)], 10)),
         (append(8, 3, 3, 4, 4), Fresh(9, 3, [(b"4", 10, 4), (b"4", 11, 4)], 11)),
@@ -61,14 +61,14 @@ def test_only_what_is_missing_or_in_conflict_is_passed_on(message: Append, plan:
 def test_the_first_entry_of_a_log_is_compared_too() -> None:
     """There is none before it to go back to."""
     assert normalise(append(5, 2), LOG, 4) == Gap(6)
-    assert normalise(append(5, 1), LOG, 4) == Present(5)
+    assert normalise(append(5, 1), LOG, 4) == NoNewEntries(5)
     assert normalise(append(6, 2), log(5, 1, 1), 4) == Gap(6)
 
 
 @pytest.mark.parametrize("message", [append(7, 2), append(6, 1, 4), append(5, 1, 1, 4)])
 def test_a_leader_that_contradicts_what_is_committed_stops_the_node(message: Append) -> None:
     """One entry further it is an ordinary conflict."""
-    assert not isinstance(normalise(message, LOG, 6), Present)
+    assert not isinstance(normalise(message, LOG, 6), NoNewEntries)
     with pytest.raises(EngineFailure, match="contradicts entry 7, which is committed here"):
         normalise(message, LOG, 7)
 

@@ -110,7 +110,7 @@ class TestD21CallbacksThatAreNeverCalled:
         three.cluster.round(follower)
         assert any(
             message["type"] == "apply_command"
-            for message in three.cluster.on_the_way(follower, leader)
+            for message in three.cluster.messages_in_flight(follower, leader)
         )
         three.cluster.cut(leader, follower)
         three.cluster.let_go(follower, leader)

@@ -65,7 +65,7 @@ def test_d20_stock_takes_old_answers_for_news() -> None:
     three.clock.now += 5
     node = three.node(leader)
     for other in others:
-        for message in three.cluster.on_the_way(other, leader):
+        for message in three.cluster.messages_in_flight(other, leader):
             node.receive(other, message)
     node.tick()
     assert node.is_leader

@@ -101,14 +101,14 @@ class AdminCommands:
     async def replace_node(self, name: str) -> None:
         """Admit the new data directory of node `name`, and wait until the admission is committed."""
         kernel, leader = self._require_leader(f"replace {name}")
-        book, network = self._resources.book, self._resources.network
-        assert book is not None  # noqa: S101
+        registry, network = self._resources.book, self._resources.network
+        assert registry is not None  # noqa: S101
         if name == self._node or (network is not None and name in network.connected):
             raise AdminRefused(
                 "conflict",
                 f"{name} is running with its registered data directory; there is nothing to replace",
             )
-        directory = book.refused.get(name)
+        directory = registry.refused.get(name)
         if directory is None:
             raise AdminRefused(
                 "conflict",
@@ -124,7 +124,7 @@ class AdminCommands:
         self._scheduler.wake()
 
         def is_admitted() -> bool:
-            known = book.known.get(name)
+            known = registry.known.get(name)
             return known is not None and known.directory == directory
 
         if not await self._wait_until(is_admitted, COMMIT_TIMEOUT_SECONDS):
@@ -198,7 +198,7 @@ class AdminCommands:
     ) -> None:
         """Send a membership change to the leader, and wait until the leader appends or refuses it."""
         self._request_number += 1
-        number, responses = self._request_number, kernel.answers
+        number, responses = self._request_number, kernel.change_responses
         self._send_to_leader(leader, ChangeRequest(number, adds, member))
         responses[number] = None
         try:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast_coordinator.raft.admin import AdminCommands
-from holdfast_coordinator.raft.core.pysyncobj_adapter import check_seams
+from holdfast_coordinator.raft.core.pysyncobj_adapter import check_library_compatibility
 from holdfast_coordinator.raft.dispatcher import PeerEventDispatcher
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
@@ -85,8 +85,8 @@ class Engine:
     @property
     def boot(self) -> int:
         """A number that increases with every start of this node, or 0 before `start`."""
-        directory, book = self._resources.directory, self._resources.book
-        return 0 if directory is None or book is None else book.boot(directory.boot)
+        directory, registry = self._resources.directory, self._resources.book
+        return 0 if directory is None or registry is None else registry.boot(directory.boot)
 
     @property
     def is_leader(self) -> bool:
@@ -202,7 +202,7 @@ class Engine:
         Raises:
             EngineFailure: The configuration, the stored data or the listen address is unusable.
         """
-        check_seams()
+        check_library_compatibility()
         self.config.check()
         loop = asyncio.get_running_loop()
         self.failed = loop.create_future()
@@ -246,7 +246,7 @@ class Engine:
     ) -> None:
         """Update a peer's addresses without changing the membership."""
         if (kernel := self._resources.kernel) is not None:
-            kernel.move(Member(name, address, http), epoch)
+            kernel.update_member_address(Member(name, address, http), epoch)
             self._scheduler.update_peer_addresses(kernel)
 
     async def step_down(self) -> str:

@@ -21,7 +21,7 @@ from holdfast_coordinator.raft.membership.peers import (
     NEW_DIRECTORY,
     NEWCOMER,
     PeerBook,
-    advice,
+    explain_refusal,
 )
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import (
@@ -142,7 +142,7 @@ class EngineResources:
 
     def _open_peer_registry(self, directory: DataDirectory) -> PeerBook:
         config = self.config
-        book = PeerBook.open(
+        registry = PeerBook.open(
             directory.files,
             node=config.node,
             directory=directory.id,
@@ -150,13 +150,13 @@ class EngineResources:
             limits=config.limits_digest,
             bootstrap=config.bootstrap,
         )
-        if book.introduce().state == NEWCOMER:
+        if registry.introduce().state == NEWCOMER:
             log.warning(
                 "data directory %s is new: %s",
                 config.data_dir,
-                advice(config.node, NEW_DIRECTORY),
+                explain_refusal(config.node, NEW_DIRECTORY),
             )
-        return book
+        return registry
 
     def _check_entries_readable(self, journal: Journal) -> None:
         """Refuse to start if the journal holds an entry that this version cannot apply."""
@@ -190,7 +190,7 @@ class EngineResources:
         )
 
     def _create_network(
-        self, book: PeerBook, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
+        self, registry: PeerBook, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
     ) -> Network:
         config = self.config
         try:
@@ -211,7 +211,7 @@ class EngineResources:
             receiver,
             rng=self._rng,
             new_nonce=new_nonce,
-            gate=DirectoryGate(book, self._fail),
+            gate=DirectoryGate(registry, self._fail),
             certificates=certificates,
         )
 

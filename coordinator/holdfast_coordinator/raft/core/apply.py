@@ -22,7 +22,7 @@ from holdfast_coordinator.raft.ports import UNFINISHED
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.core.replication import Replication
-    from holdfast_coordinator.raft.membership.admission import Admission
+    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 APPLY_PER_TICK_MAX = 1024
@@ -35,7 +35,7 @@ class Applier:
     def __init__(
         self,
         replica: Replica,
-        admission: Admission,
+        admission: DirectoryAdmission,
         membership: Membership,
         replication: Replication,
     ) -> None:
@@ -73,9 +73,9 @@ class Applier:
                     awaited_at.update(waiting_peers)
             elif command[:1] == ENTRY_ADMIT:
                 name, directory = parse_admission(command)
-                self._admission.committed(name, index, directory)
+                self._admission.on_entry_committed(name, index, directory)
             elif command[:1] == ENTRY_MEMBERS:
-                self._membership.committed(index)
+                self._membership.on_entry_committed(index)
             elif command != ENTRY_NO_OP:
                 raise EngineFailure(
                     f"log entry {index} is of a type that this version does not know; start the "
@@ -83,4 +83,4 @@ class Applier:
                 )
             replica.bytes_since_snapshot += len(command)
         if end > applied and is_leader:
-            self._replication.committed(awaited_at)
+            self._replication.schedule_commit_notice(awaited_at)

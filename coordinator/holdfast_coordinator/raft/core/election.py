@@ -30,21 +30,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import Admission
+    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 
-LEADER_LEASE_PART = 0.75
+LEADER_LEASE_FRACTION = 0.75
 """Fraction of the minimum election timeout for which a node rejects candidates after a heartbeat.
 
 The value is below 1; otherwise a candidate that drew the minimum timeout would always be too early.
 """
 
-EARLY_ELECTION_PARTS = (0.05, 0.3)
+EARLY_ELECTION_TIMEOUT_FRACTIONS = (0.05, 0.3)
 """Range of the election delay after the leader disconnects, as fractions of the minimum election timeout.
 
 The spread makes split votes rare. A live leader is safe, because followers that still hear it grant no pre-vote.
 """
 
-EARLY_RETRY_PARTS = (0.2, 0.6)
+EARLY_RETRY_TIMEOUT_FRACTIONS = (0.2, 0.6)
 """Range of the retry delay after a failed early election, as fractions of the minimum election timeout.
 
 The range applies until the leader has been disconnected for one minimum election timeout.
@@ -58,13 +58,13 @@ class Election:
     """
 
     def __init__(
-        self, replica: Replica, admission: Admission, announce_leader: Callable[[], None]
+        self, replica: Replica, admission: DirectoryAdmission, announce_leader: Callable[[], None]
     ) -> None:
         self._replica = replica
         self._admission = admission
         self._announce_leader = announce_leader
-        self.leader_heard_at = float("-inf")
-        self._early_until = float("-inf")
+        self._leader_heard_at = float("-inf")
+        self._early_election_until = float("-inf")
         """Time until which election timeouts are shortened because the leader disconnected."""
         self._leader_of_term: tuple[int, str] = (-1, "")
         self._voters = message_filter.Voters()
@@ -96,8 +96,8 @@ class Election:
     def timeout(self) -> float:
         """Return a random election timeout, in seconds."""
         shortest, longest = self._replica.config.election_s
-        if self._replica.clock() < self._early_until:
-            shortest, longest = (fraction * shortest for fraction in EARLY_RETRY_PARTS)
+        if self._replica.clock() < self._early_election_until:
+            shortest, longest = (fraction * shortest for fraction in EARLY_RETRY_TIMEOUT_FRACTIONS)
         return shortest + (longest - shortest) * self._replica.rng.random()
 
     def postpone(self) -> None:
@@ -105,12 +105,12 @@ class Election:
         raft = self._replica.raft
         raft.election_deadline = max(raft.election_deadline, self._replica.clock() + self.timeout())
 
-    def leader_connected(self) -> None:
+    def on_leader_connected(self) -> None:
         """Cancel an early election, because the leader has reconnected."""
-        self._early_until = float("-inf")
+        self._early_election_until = float("-inf")
         self.postpone()
 
-    def leader_disconnected(self) -> None:
+    def on_leader_disconnected(self) -> None:
         """Schedule an early election and end the disconnected leader's lease.
 
         Followers that still hear the leader reject this node's pre-vote (D19).
@@ -119,9 +119,9 @@ class Election:
         if raft.is_leader:
             return
         shortest = replica.config.election_s[0]
-        self.leader_heard_at = float("-inf")
-        self._early_until = replica.clock() + shortest
-        low, high = (fraction * shortest for fraction in EARLY_ELECTION_PARTS)
+        self._leader_heard_at = float("-inf")
+        self._early_election_until = replica.clock() + shortest
+        low, high = (fraction * shortest for fraction in EARLY_ELECTION_TIMEOUT_FRACTIONS)
         at = replica.clock() + low + (high - low) * replica.rng.random()
         raft.election_deadline = min(raft.election_deadline, at)
 
@@ -140,8 +140,8 @@ class Election:
             replica.drop("append of an older term")
             return False
         self._check_one_leader(peer, term)
-        self.leader_heard_at = replica.clock()
-        self._early_until = float("-inf")
+        self._leader_heard_at = replica.clock()
+        self._early_election_until = float("-inf")
         self._pre_vote_term = None
         return True
 
@@ -162,10 +162,10 @@ class Election:
         A follower must have heard from the leader, and a leader from a quorum (D19).
         """
         replica, raft = self._replica, self._replica.raft
-        recently = replica.clock() - replica.config.election_s[0] * LEADER_LEASE_PART
+        recently = replica.clock() - replica.config.election_s[0] * LEADER_LEASE_FRACTION
         if not raft.is_leader:
-            return bool(self.leader_heard_at > recently and candidate != raft.leader)
-        return replica.electorate.decides(replica.heard_since(recently))
+            return bool(self._leader_heard_at > recently and candidate != raft.leader)
+        return replica.electorate.has_quorum_with(replica.peers_responding_since(recently))
 
     # As a candidate.
 
@@ -206,7 +206,7 @@ class Election:
             replica.send(peer, PreVoteRequest(term, index, last_term))
 
     def _has_pre_votes(self, term: int) -> bool:
-        return self._replica.electorate.decides(self._pre_voters.names(term))
+        return self._replica.electorate.has_quorum_with(self._pre_voters.names(term))
 
     def request_vote(self, peer: str, message: dict[str, Any]) -> None:
         """Send pysyncobj's vote request to a peer."""
@@ -257,7 +257,9 @@ class Election:
             replica.drop("pre-vote against a live leader")
         elif not self._admission.may_vote(request.term):
             replica.drop("vote request to a node that must not vote")
-        elif message_filter.up_to_date(replica.journal, request.last_index, request.last_term):
+        elif message_filter.is_candidate_up_to_date(
+            replica.journal, request.last_index, request.last_term
+        ):
             replica.send(peer, PreVote(request.term))
 
     def on_vote_request(self, peer: str, request: VoteRequest) -> None:

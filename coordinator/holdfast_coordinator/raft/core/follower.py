@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.election import Election
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import Admission
+    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 
@@ -23,7 +23,11 @@ class Follower:
     """Handler of the leader's appends and of the acknowledgements sent in response."""
 
     def __init__(
-        self, replica: Replica, election: Election, admission: Admission, membership: Membership
+        self,
+        replica: Replica,
+        election: Election,
+        admission: DirectoryAdmission,
+        membership: Membership,
     ) -> None:
         self._replica = replica
         self._election = election
@@ -77,13 +81,13 @@ class Follower:
                 for command, index, _ in plan.entries:
                     kind = command[:1]
                     if kind == ENTRY_ADMIT:
-                        self._admission.appended(index, command)
+                        self._admission.on_entry_appended(index, command)
                     elif kind == ENTRY_MEMBERS:
-                        self._membership.appended(index, command)
-            case message_filter.Present():
+                        self._membership.on_entry_appended(index, command)
+            case message_filter.NoNewEntries():
                 message["commit_index"] = min(append.commit_index, plan.verified)
                 replica.port.deliver(peer, message)
-                if append.entries or not self.is_acknowledged(peer, plan.verified):
+                if append.entries or not self._is_recently_acknowledged(peer, plan.verified):
                     ack = Ack(replica.raft.term, plan.verified + 1, True, False, append.stamp)
                     replica.send(peer, ack)
             case message_filter.Gap():
@@ -98,7 +102,7 @@ class Follower:
         success, reset = bool(message["success"]), bool(message["reset"])
         self._replica.send(peer, Ack(term, next_index, success, reset, self._append_stamp))
 
-    def may_leave(self, peer: str, message: Message) -> bool:
+    def is_valid_to_send(self, peer: str, message: Message) -> bool:
         """Return whether a queued message is still valid to send after the journal sync.
 
         Only an acknowledgement can become invalid (D3):
@@ -127,7 +131,7 @@ class Follower:
         if peer == self._last_ack[0]:
             self._last_ack = "", self._last_ack[1], 0.0
 
-    def is_acknowledged(self, peer: str, verified: int) -> bool:
+    def _is_recently_acknowledged(self, peer: str, verified: int) -> bool:
         """Return whether the log up to `verified` was acknowledged to this leader within half a heartbeat.
 
         Most empty appends only announce a commit right after an acknowledgement, and need no response. Every heartbeat

@@ -52,7 +52,7 @@ from holdfast_coordinator.raft.core.messages import (
 from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Replica
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.membership.admission import Admission
+from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.configuration import unwrap
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, restoring
@@ -92,10 +92,10 @@ class Kernel:
         self._snapshots = snapshots
         self._is_tick_due = True
         """Whether anything other than a follower's new entries has arrived since the last tick."""
-        self._announced: tuple[str | None, int] = (None, -1)
+        self._announced_leader: tuple[str | None, int] = (None, -1)
         """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
-        self._admission = Admission(replica, book)
+        self._admission = DirectoryAdmission(replica, book)
         self._transfer = LeadershipTransfer(replica)
         self._membership = Membership(replica, self._admission, self._transfer, book)
         self._election = Election(replica, self._admission, self._announce_leader)
@@ -108,11 +108,10 @@ class Kernel:
         self.stats = replica.stats
         self.to_disconnect = self._admission.to_disconnect
         """Removed or replaced peers whose connections the caller must close."""
-        self.answers: dict[int, ChangeAnswer | None] = {}
+        self.change_responses: dict[int, ChangeAnswer | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
         restored = None if snapshots is None else recovery.recover(journal, snapshots)
         members = None
-        """The cluster's members with their current addresses."""
         if restored is not None:
             members, state = unwrap(restored.payload)
             for _ in restoring(host, restored.info, state):
@@ -120,19 +119,19 @@ class Kernel:
         self._raft = self._open_raft()
         if restored is not None:
             self._raft.continue_from(restored.info.index)
-        self._membership.begin(members, journal[:])
+        self._membership.load_from_log(members, journal[:])
         for command, index, _ in journal[:] if book is not None else ():
             if command[:1] == ENTRY_ADMIT:
-                self._admission.appended(index, command)
+                self._admission.on_entry_appended(index, command)
 
     def _open_raft(self) -> pysyncobj_adapter.Raft:
         replica, config = self._replica, self._replica.config
         replica.raft, replica.port, replica.peers = pysyncobj_adapter.open_raft(
-            pysyncobj_adapter.Callbacks(
-                send=self._library_sends,
+            pysyncobj_adapter.KernelCallbacks(
+                send=self._queue_library_message,
                 election_timeout=self._election.timeout,
                 may_start_election=lambda: self._election.may_start,
-                became_leader=self._became_leader,
+                became_leader=self._on_became_leader,
                 propose=self._propose,
                 apply_committed=self._applier.apply_committed,
             ),
@@ -212,7 +211,7 @@ class Kernel:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The same, each where it is now."""
+        """The cluster's members with their current addresses."""
         return self._membership.members
 
     @property
@@ -247,51 +246,51 @@ class Kernel:
     @property
     def is_transferring_leadership(self) -> bool:
         """Whether proposals are paused for a leadership transfer."""
-        return self._transfer.is_under_way
+        return self._transfer.is_in_progress
 
     # Inputs from the engine.
 
     def peer_connected(self, peer: str) -> None:
         """Register a new connection to a peer; messages on an earlier connection may be lost."""
-        self._enter()
+        self._prepare_library_call()
         if peer in self._replica.connected:
             self.peer_disconnected(peer)
-        self._membership.meets(peer)
+        self._membership.register_peer(peer)
         self._replica.connected.add(peer)
-        self._replica.port.connected(peer)
+        self._replica.port.mark_connected(peer)
         self._raft.replicate_soon()
         if peer == self.leader:
-            self._election.leader_connected()
+            self._election.on_leader_connected()
         self._admission.peer_connected(peer)
         self._membership.peer_connected(peer)
 
     def peer_disconnected(self, peer: str) -> None:
         """Register a closed connection, and discard the messages queued for that peer."""
-        self._enter()
+        self._prepare_library_call()
         replica = self._replica
         replica.connected.discard(peer)
         self._replication.peer_disconnected(peer)
-        replica.port.disconnected(peer)
+        replica.port.mark_disconnected(peer)
         self._follower.peer_disconnected(peer)
         replica.outbox = [item for item in replica.outbox if item[0] != peer]
         if peer == self.leader:
-            self._election.leader_disconnected()
+            self._election.on_leader_disconnected()
 
     def pause_peer(self, peer: str) -> None:
         """Pause replication to a peer whose send buffer is full."""
         if peer in self._replica.connected:
-            self._replication.block(peer)
+            self._replication.block_peer(peer)
 
     def resume_peer(self, peer: str) -> None:
         """Resume replication to a peer whose send buffer has drained."""
         pysyncobj_adapter.set_clock(self._clock)
-        if self._replication.unblock(peer):
+        if self._replication.unblock_peer(peer):
             self._is_tick_due = True
 
     def receive(self, peer: str, message: Message) -> bool:
         """Handle a validated message from an authenticated peer, and return whether a tick is needed."""
         was_tick_due = self._is_tick_due
-        self._enter()
+        self._prepare_library_call()
         match message:
             case Append():
                 self._follower.on_append(peer, message)
@@ -321,18 +320,18 @@ class Kernel:
                 self.propose_admission(message.node, message.directory)
             case Admissions():
                 for name, index, directory in message.admitted:
-                    self._admission.committed(name, index, directory)
+                    self._admission.on_entry_committed(name, index, directory)
             case Members():
-                self._membership.told(message.configuration)
+                self._membership.on_membership_notice(message.configuration)
             case ChangeRequest():
                 self._membership.on_request(peer, message)
             case ChangeAnswer():
-                if message.number in self.answers:
-                    self.answers[message.number] = message
+                if message.number in self.change_responses:
+                    self.change_responses[message.number] = message
             case SnapshotOffer() | SnapshotChunk():
                 self._installer.on_snapshot(peer, message)
             case SnapshotAnswer():
-                self._replication.on_snapshot_answer(peer, message)
+                self._replication.on_snapshot_response(peer, message)
         self._announce_leader()
         return True
 
@@ -347,7 +346,7 @@ class Kernel:
         if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
             return
         self._library_ticks_at = now + self.config.heartbeat_s
-        self._enter()
+        self._prepare_library_call()
         self._announce_leader()
         self._installer.advance()
         self._election.pre_vote_if_due()
@@ -355,7 +354,7 @@ class Kernel:
         raft.doTick(0)
         self._announce_leader()
         self._transfer.advance()
-        self._admission.caught_up()
+        self._admission.enable_voting_if_caught_up()
         self._membership.advance()
         self._is_tick_due = self._installer.installation is not None
 
@@ -365,14 +364,16 @@ class Kernel:
         Raises:
             EngineFailure: The sync failed. No vote or acknowledgement is sent.
         """
-        _deliver(self._replication.take_appends(), deliver)
-        self._replication.resume_paused()
+        _deliver_by_peer(self._replication.take_appends(), deliver)
+        self._replication.resume_paused_peers()
         self._journal.sync()
         replica = self._replica
         if not replica.outbox:
             return
         waiting, replica.outbox = replica.outbox, []
-        _deliver([item for item in waiting if self._follower.may_leave(*item)], deliver)
+        _deliver_by_peer(
+            [item for item in waiting if self._follower.is_valid_to_send(*item)], deliver
+        )
         if self._raft.commit_index > self._raft.last_applied:
             self._applier.apply_committed()
 
@@ -384,7 +385,7 @@ class Kernel:
         if raft.state == pysyncobj_adapter.LEADER:
             if not raft.voters and raft.commit_index < self.last_index:
                 return 0.0  # the only voter commits its durable entries in the next tick
-            return min(self._replication.tells_commit_by, raft.heartbeat_at)
+            return min(self._replication.commit_notice_deadline, raft.heartbeat_at)
         if self._replica.connected or raft.leader_node or not self._replica.electorate.others:
             return raft.election_deadline
         return None
@@ -395,17 +396,17 @@ class Kernel:
 
     def propose_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
-        self._enter()
+        self._prepare_library_call()
         return self._admission.propose(node, directory)
 
     def change_members(self, *, adds: bool, member: Member) -> None:
         """Append a log entry that adds a learner or removes a member, or raise `AdminRefused`."""
-        self._enter()
+        self._prepare_library_call()
         self._membership.change(adds=adds, member=member)
 
-    def move(self, member: Member, epoch: int) -> None:
+    def update_member_address(self, member: Member, epoch: int) -> None:
         """Update a member's addresses from revision `epoch` of cluster.yml."""
-        self._membership.moved(member, epoch)
+        self._membership.update_member_address(member, epoch)
 
     def transfer_leadership(self) -> bool:
         """Start transferring leadership to the most up-to-date voter.
@@ -415,7 +416,7 @@ class Kernel:
         Returns:
             False if this node is not the leader or no other voter is connected.
         """
-        self._enter()
+        self._prepare_library_call()
         return self._transfer.begin()
 
     def cut_log(self, first_index: int) -> None:
@@ -446,14 +447,14 @@ class Kernel:
         if self._raft.is_leader:
             self._replication.propose()
         else:
-            self._replication.tells_commit_by = float("inf")
+            self._replication.commit_notice_deadline = float("inf")
 
-    def _became_leader(self) -> None:
+    def _on_became_leader(self) -> None:
         """Sync the new leader's first entry and its vote to disk before a later tick counts them."""
-        self._replication.became_leader()
+        self._replication.on_became_leader()
         self._journal.sync()
 
-    def _library_sends(self, peer: str, message: dict[str, Any]) -> None:
+    def _queue_library_message(self, peer: str, message: dict[str, Any]) -> None:
         """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
         match message["type"]:
             case "append_entries" if "entries" in message:
@@ -472,23 +473,23 @@ class Kernel:
 
     # Helpers.
 
-    def _enter(self) -> None:
+    def _prepare_library_call(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)
         self._is_tick_due = True
 
     def _announce_leader(self) -> None:
         """Notify the host if the leader or the term has changed since the last call."""
         name, term = self._raft.leader, self._raft.term
-        if (name, term) == self._announced:
+        if (name, term) == self._announced_leader:
             return
-        previous_leader, self._announced = self._announced[0], (name, term)
+        previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
         self._replication.cancel_snapshots()
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1
         self._replica.host.on_leader(name, term)
 
 
-def _deliver(
+def _deliver_by_peer(
     queue: Sequence[tuple[str, Message]], deliver: Callable[[str, Sequence[Message]], None]
 ) -> None:
     """Deliver queued messages in order, as one batch per peer."""

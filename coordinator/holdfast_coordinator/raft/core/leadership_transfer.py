@@ -16,15 +16,15 @@ from holdfast_coordinator.raft.core.messages import TimeoutNow
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
 
-TRANSFER_SECONDS = 1.0
+TRANSFER_TIMEOUT_SECONDS = 1.0
 """Time after which an unfinished leadership transfer is abandoned."""
 
-TRANSFER_REPEAT_SECONDS = 0.25
+TRANSFER_RETRY_SECONDS = 0.25
 """Interval at which the leader repeats `TimeoutNow` until a target starts an election."""
 
 
 @dataclass(slots=True)
-class _Transfer:
+class _PendingTransfer:
     """Term, deadline and next retry time of a leadership transfer in progress."""
 
     term: int
@@ -37,18 +37,20 @@ class LeadershipTransfer:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._transfer: _Transfer | None = None
-        self.is_under_way = False
+        self._transfer: _PendingTransfer | None = None
+        self.is_in_progress = False
         """Whether proposals are paused for a leadership transfer."""
 
     def begin(self) -> bool:
         """Start a leadership transfer; return False if this node is not the leader or no other voter is connected."""
         replica = self._replica
-        if not replica.raft.is_leader or self._target() is None:
+        if not replica.raft.is_leader or self._choose_target() is None:
             return False
         if self._transfer is None:
-            self._transfer = _Transfer(replica.raft.term, replica.clock() + TRANSFER_SECONDS)
-            self.is_under_way = True
+            self._transfer = _PendingTransfer(
+                replica.raft.term, replica.clock() + TRANSFER_TIMEOUT_SECONDS
+            )
+            self.is_in_progress = True
             replica.raft.replicate_soon()
         return True
 
@@ -59,18 +61,18 @@ class LeadershipTransfer:
             return
         replica, raft = self._replica, self._replica.raft
         now = replica.clock()
-        target = self._target() if raft.is_leader and raft.term == transfer.term else None
+        target = self._choose_target() if raft.is_leader and raft.term == transfer.term else None
         if target is None or now > transfer.until:
-            self._transfer, self.is_under_way = None, False
+            self._transfer, self.is_in_progress = None, False
             return
         is_caught_up = raft.match_index[replica.peers[target]] == message_filter.last_index(
             replica.journal
         )
         if is_caught_up and now >= transfer.retry_at:
-            transfer.retry_at = now + TRANSFER_REPEAT_SECONDS
+            transfer.retry_at = now + TRANSFER_RETRY_SECONDS
             replica.send(target, TimeoutNow(raft.term))
 
-    def _target(self) -> str | None:
+    def _choose_target(self) -> str | None:
         """Return the connected voter with the highest match index, or None."""
         matches, peers = self._replica.raft.match_index, self._replica.peers
         connected = sorted(self._replica.connected & self._replica.electorate.others)

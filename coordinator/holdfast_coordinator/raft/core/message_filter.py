@@ -43,7 +43,7 @@ class Gap:
 
 
 @dataclass(frozen=True, slots=True)
-class Present:
+class NoNewEntries:
     """Result for an append with no new entries: the local log already matches up to index `verified`."""
 
     verified: int
@@ -59,7 +59,7 @@ class Fresh:
     verified: int
 
 
-def normalise(append: Append, log: Log, commit_index: int) -> Gap | Present | Fresh:
+def normalise(append: Append, log: Log, commit_index: int) -> Gap | NoNewEntries | Fresh:
     """Compare an AppendEntries message with the local log, and keep only missing or conflicting entries.
 
     pysyncobj truncates its log after `prev_index` even without a conflict. If two copies of a backlog are in flight,
@@ -77,7 +77,7 @@ def normalise(append: Append, log: Log, commit_index: int) -> Gap | Present | Fr
     if append.prev_index > last:
         return Gap(last + 1)
     if append.prev_index >= first and term_at(log, append.prev_index) != append.prev_term:
-        _must_not_be_committed(append.prev_index, commit_index)
+        _check_not_committed(append.prev_index, commit_index)
         return Gap(_first_of_its_term(log, append.prev_index, commit_index))
     verified = append.prev_index + len(append.entries)
     prev_term = append.prev_term
@@ -88,17 +88,17 @@ def normalise(append: Append, log: Log, commit_index: int) -> Gap | Present | Fr
             continue
         if index > last or term_at(log, index) != term:
             if index <= last:
-                _must_not_be_committed(index, commit_index)
+                _check_not_committed(index, commit_index)
             fresh = [
                 (command, append.prev_index + 1 + position, entry_term)
                 for position, (entry_term, command) in enumerate(append.entries[offset:], offset)
             ]
             return Fresh(index - 1, prev_term, fresh, verified)
         prev_term = term
-    return Present(verified)
+    return NoNewEntries(verified)
 
 
-def _must_not_be_committed(index: int, commit_index: int) -> None:
+def _check_not_committed(index: int, commit_index: int) -> None:
     if index <= commit_index:
         raise EngineFailure(
             f"the leader's log contradicts entry {index}, which is committed here (up to "
@@ -123,7 +123,7 @@ def next_index_after_reset(ack: Ack, match_index: int, last: int) -> int:
     return min(max(ack.next_index, match_index + 1, 2), last + 1)
 
 
-def up_to_date(log: Log, index: int, term: int) -> bool:
+def is_candidate_up_to_date(log: Log, index: int, term: int) -> bool:
     """Return whether a candidate's log is at least as up to date as the local one (Raft paper, 5.4.1)."""
     return (term, index) >= (log[-1][2], log[-1][1])
 

@@ -265,11 +265,11 @@ Message = (
 
 _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE = range(7)
 _TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMISSIONS = 7, 8, 9, 13
-_SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_ANSWER = 10, 11, 12
-_MEMBERS, _CHANGE_REQUEST, _CHANGE_ANSWER = 14, 15, 16
+_SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
+_MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
 """Kinds of the membership messages, which are sent only once every node supports format level 4."""
 
-TEXT_CHARS_MAX = 2_000
+REFUSAL_CHARS_MAX = 2_000
 """Maximum length of the code or detail text in a refused membership change."""
 
 
@@ -320,18 +320,18 @@ def encode(message: Message) -> list[Any]:
         case Admissions():
             return [_ADMISSIONS, message.admitted]
         case Members(Configuration(index, members, epoch)):
-            return [_MEMBERS, index, configuration.pack(members, epoch)]
+            return [_MEMBERS, index, configuration.encode_members(members, epoch)]
         case ChangeRequest():
-            member = configuration.pack([message.member])
+            member = configuration.encode_members([message.member])
             return [_CHANGE_REQUEST, message.number, message.adds, member]
         case ChangeAnswer():
-            return [_CHANGE_ANSWER, message.number, message.code, message.detail]
+            return [_CHANGE_RESPONSE, message.number, message.code, message.detail]
         case SnapshotOffer(term, stamp, index, last_term, length, digest):
             return [_SNAPSHOT_OFFER, term, stamp, index, last_term, length, digest]
         case SnapshotChunk(term, stamp, index, offset, data):
             return [_SNAPSHOT_CHUNK, term, stamp, index, offset, data]
         case SnapshotAnswer(term, stamp, index, received, refused):
-            return [_SNAPSHOT_ANSWER, term, stamp, index, received, refused]
+            return [_SNAPSHOT_RESPONSE, term, stamp, index, received, refused]
 
 
 def decode(raw: object, entry_bytes_max: int) -> Message:
@@ -346,7 +346,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             if len(fields) != 5 or type(fields[2]) is not bool or type(fields[3]) is not bool:
                 raise MessageError("an acknowledgement must have five fields, two of them booleans")
             term, next_index, success, reset, stamp = fields
-            _numbers((term, next_index, stamp))
+            _validate_numbers((term, next_index, stamp))
             if next_index < 1 or (success and reset):
                 raise MessageError(
                     "an acknowledgement must have next_index >= 1, and not both success and reset"
@@ -355,24 +355,24 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         case 2:
             if len(fields) != 4 or type(fields[3]) is not bool:
                 raise MessageError("a vote request must have four fields, the last a boolean")
-            term, last_index, last_term = _numbers(fields[:3])
+            term, last_index, last_term = _validate_numbers(fields[:3])
             return VoteRequest(term, last_index, last_term, fields[3])
         case 3:
-            return Vote(*_exactly(fields, 1))
+            return Vote(*_validate_number_fields(fields, 1))
         case 4:
-            return TermNotice(*_exactly(fields, 1))
+            return TermNotice(*_validate_number_fields(fields, 1))
         case 5:
-            return PreVoteRequest(*_exactly(fields, 3))
+            return PreVoteRequest(*_validate_number_fields(fields, 3))
         case 6:
-            return PreVote(*_exactly(fields, 1))
+            return PreVote(*_validate_number_fields(fields, 1))
         case 7:
-            return TimeoutNow(*_exactly(fields, 1))
+            return TimeoutNow(*_validate_number_fields(fields, 1))
         case 8:
-            return LeadershipTransferRequest(*_exactly(fields, 1))
+            return LeadershipTransferRequest(*_validate_number_fields(fields, 1))
         case 9:
             if len(fields) != 2:
                 raise MessageError("a directory admission request must have two fields")
-            return AdmitRequest(_node_name(fields[0]), _directory(fields[1]))
+            return AdmitRequest(_validate_node_name(fields[0]), _validate_directory_id(fields[1]))
         case 13:
             return _decode_admissions(fields)
         case 10:
@@ -382,10 +382,10 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         case 12:
             if len(fields) != 5 or type(fields[4]) is not bool:
                 raise MessageError("a snapshot response must have five fields, the last a boolean")
-            term, stamp, index, received = _numbers(fields[:4])
+            term, stamp, index, received = _validate_numbers(fields[:4])
             return SnapshotAnswer(term, stamp, index, received, fields[4])
         case 14 | 15 | 16:
-            return _decode_change(kind, fields)
+            return _decode_membership_message(kind, fields)
     raise MessageError(f"unknown message kind {kind}")
 
 
@@ -421,7 +421,7 @@ def decode_ordinary(body: bytes, entry_bytes_max: int) -> list[Append | Ack] | N
 def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
     if len(fields) != 6 or not isinstance(fields[5], list):
         raise MessageError("an append message must have six fields, the last of them an array")
-    term, commit_index, prev_index, prev_term, stamp = _numbers(fields[:5])
+    term, commit_index, prev_index, prev_term, stamp = _validate_numbers(fields[:5])
     if len(fields[5]) > ENTRIES_PER_APPEND_MAX:
         raise MessageError(f"too many entries in one append; the limit is {ENTRIES_PER_APPEND_MAX}")
     if prev_index < 1 or prev_term > term:
@@ -444,7 +444,7 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
 def _decode_snapshot_offer(fields: list[Any]) -> SnapshotOffer:
     if len(fields) != 6 or type(fields[5]) is not bytes or len(fields[5]) != DIGEST_BYTES:
         raise MessageError("a snapshot offer must have six fields, the last of them a SHA-256")
-    term, stamp, index, last_term, length = _numbers(fields[:5])
+    term, stamp, index, last_term, length = _validate_numbers(fields[:5])
     if index < 1 or last_term > term or not 0 < length <= SNAPSHOT_BYTES_MAX:
         raise MessageError(f"invalid snapshot offer: {index=}, {last_term=}, {term=}, {length=}")
     return SnapshotOffer(term, stamp, index, last_term, length, fields[5])
@@ -455,7 +455,7 @@ def _decode_snapshot_chunk(fields: list[Any]) -> SnapshotChunk:
         raise MessageError("a snapshot chunk must have five fields, the last of them bytes")
     if not 0 < len(fields[4]) <= SNAPSHOT_CHUNK_BYTES:
         raise MessageError(f"a snapshot chunk must have 1 to {SNAPSHOT_CHUNK_BYTES} bytes")
-    term, stamp, index, offset = _numbers(fields[:4])
+    term, stamp, index, offset = _validate_numbers(fields[:4])
     return SnapshotChunk(term, stamp, index, offset, fields[4])
 
 
@@ -466,37 +466,39 @@ def _decode_admissions(fields: list[Any]) -> Admissions:
     for item in fields[0]:
         if not isinstance(item, list) or len(item) != 3:
             raise MessageError("a directory admission must have three fields: node, index and id")
-        (index,) = _numbers(item[1:2])
-        admitted.append((_node_name(item[0]), index, _directory(item[2])))
+        (index,) = _validate_numbers(item[1:2])
+        admitted.append((_validate_node_name(item[0]), index, _validate_directory_id(item[2])))
     return Admissions(tuple(admitted))
 
 
-def _decode_change(kind: int, fields: list[Any]) -> Members | ChangeRequest | ChangeAnswer:
+def _decode_membership_message(
+    kind: int, fields: list[Any]
+) -> Members | ChangeRequest | ChangeAnswer:
     if len(fields) != (2 if kind == _MEMBERS else 3):
         raise MessageError(f"wrong number of fields in a membership message: {len(fields)}")
-    (number,) = _numbers(fields[:1])
+    (number,) = _validate_numbers(fields[:1])
     if kind == _MEMBERS:
-        return Members(_configuration(number, fields[1]))
+        return Members(_decode_configuration(number, fields[1]))
     if kind == _CHANGE_REQUEST:
-        members = _configuration(0, fields[2]).members
+        members = _decode_configuration(0, fields[2]).members
         if type(fields[1]) is not bool or len(members) != 1:
             raise MessageError("a membership change must have a boolean and exactly one member")
         return ChangeRequest(number, fields[1], members[0])
-    if any(type(text) is not str or len(text) > TEXT_CHARS_MAX for text in fields[1:]):
+    if any(type(text) is not str or len(text) > REFUSAL_CHARS_MAX for text in fields[1:]):
         raise MessageError("the code and detail of a membership response must be short strings")
     return ChangeAnswer(number, fields[1], fields[2])
 
 
-def _configuration(index: int, value: Any) -> Configuration:
+def _decode_configuration(index: int, value: Any) -> Configuration:
     if type(value) is not bytes:
         raise MessageError("an encoded member list must be bytes")
     try:
-        return configuration.unpack(index, value)
-    except configuration.Unreadable as error:
+        return configuration.decode_configuration(index, value)
+    except configuration.ConfigurationDecodeError as error:
         raise MessageError(str(error)) from None
 
 
-def _node_name(value: Any) -> str:
+def _validate_node_name(value: Any) -> str:
     if (
         type(value) is not str
         or not 0 < len(value.encode("utf-8", "replace")) <= NODE_NAME_BYTES_MAX
@@ -505,7 +507,7 @@ def _node_name(value: Any) -> str:
     return value
 
 
-def _directory(value: Any) -> str:
+def _validate_directory_id(value: Any) -> str:
     is_id = type(value) is str and len(value) == 2 * DIRECTORY_BYTES
     if not is_id or not set(value) <= set("0123456789abcdef"):
         raise MessageError(
@@ -530,14 +532,14 @@ def parse_admission(command: bytes) -> tuple[str, str]:
         raise MessageError("the node name in an admission entry is not valid UTF-8") from None
 
 
-def members_command(members: Iterable[Member], epoch: int) -> bytes:
+def encode_members_entry(members: Iterable[Member], epoch: int) -> bytes:
     """Encode the log entry that sets the cluster's members."""
-    return ENTRY_MEMBERS + configuration.pack(members, epoch)
+    return ENTRY_MEMBERS + configuration.encode_members(members, epoch)
 
 
 def parse_members(index: int, command: bytes) -> Configuration:
     """Decode the membership entry at log index `index`, or raise `MessageError`."""
-    return _configuration(index, command[1:])
+    return _decode_configuration(index, command[1:])
 
 
 def check_command(command: bytes, entry_bytes_max: int) -> None:
@@ -555,13 +557,13 @@ def check_command(command: bytes, entry_bytes_max: int) -> None:
         raise MessageError(f"log entry has the unknown type {command[:1]!r}")
 
 
-def _exactly(fields: list[Any], count: int) -> Sequence[int]:
+def _validate_number_fields(fields: list[Any], count: int) -> Sequence[int]:
     if len(fields) != count:
         raise MessageError(f"expected {count} message fields, got {len(fields)}")
-    return _numbers(fields)
+    return _validate_numbers(fields)
 
 
-def _numbers(fields: Sequence[Any]) -> Sequence[int]:
+def _validate_numbers(fields: Sequence[Any]) -> Sequence[int]:
     for value in fields:
         if type(value) is not int or not 0 <= value < NUMBER_MAX:
             raise MessageError("a numeric message field is not an integer or is out of range")

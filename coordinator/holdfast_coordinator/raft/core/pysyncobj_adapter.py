@@ -1,6 +1,6 @@
 """The adapter around pysyncobj, and the only product module that imports it or names its private members.
 
-`Raft` subclasses the library's node and overrides the methods that are unsafe or unused. `Port` is its transport and
+`Raft` subclasses the library's node and overrides the methods that are unsafe or unused. `KernelTransport` is its transport and
 passes every message to the kernel. docs/internals/engine.md lists each private member.
 
 pysyncobj keeps its state in name-mangled attributes: `self.__x` in the library is `_SyncObj__x`, which a subclass can
@@ -32,14 +32,14 @@ FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 NEVER = 10**9
 """A threshold in seconds or entries that is high enough to disable pysyncobj's own compaction."""
 
-MODULE_SEAMS = (
+REQUIRED_GLOBALS = (
     "createJournal",
     "createPoller",
     "monotonicTime",
     "PIPE_NOTIFIER_ENABLED",
     "SyncObjConf",
 )
-METHOD_SEAMS = (
+REQUIRED_METHODS = (
     "_SyncObj__applyLogEntries",
     "_SyncObj__connectedToAnyone",
     "_SyncObj__doApplyCommand",
@@ -53,7 +53,7 @@ METHOD_SEAMS = (
     "_checkCommandsToApply",
     "doTick",
 )
-ATTRIBUTE_SEAMS = (
+REQUIRED_ATTRIBUTES = (
     "_SyncObj__numOneSecondDumps",
     "_SyncObj__raftLog",
     "_SyncObj__serializer",
@@ -61,19 +61,19 @@ ATTRIBUTE_SEAMS = (
 )
 
 
-def check_seams() -> None:
+def check_library_compatibility() -> None:
     """Raise `EngineFailure` unless pysyncobj has the pinned version and the expected private members."""
     if VERSION != LIBRARY_VERSION:
         raise EngineFailure(
             f"pysyncobj {VERSION} is installed, but the engine needs exactly {LIBRARY_VERSION}; "
             f"install pysyncobj=={LIBRARY_VERSION}"
         )
-    missing = [name for name in MODULE_SEAMS if not hasattr(library, name)]
-    missing += [name for name in METHOD_SEAMS if not hasattr(library.SyncObj, name)]
-    _refuse_missing(missing)
+    missing = [name for name in REQUIRED_GLOBALS if not hasattr(library, name)]
+    missing += [name for name in REQUIRED_METHODS if not hasattr(library.SyncObj, name)]
+    _raise_if_members_missing(missing)
 
 
-def _refuse_missing(missing: Sequence[str]) -> None:
+def _raise_if_members_missing(missing: Sequence[str]) -> None:
     if missing:
         raise EngineFailure(
             f"pysyncobj {VERSION} lacks {', '.join(missing)}, which the engine relies on; "
@@ -82,7 +82,7 @@ def _refuse_missing(missing: Sequence[str]) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Callbacks:
+class KernelCallbacks:
     """The kernel functions that the pysyncobj subclass calls."""
 
     send: Callable[[str, dict[str, Any]], None]
@@ -116,7 +116,7 @@ class Peer(int, Node):  # type: ignore[misc]  # pysyncobj ships no types
     __repr__ = Node.__repr__
 
 
-class Port(Transport):  # type: ignore[misc]  # pysyncobj ships no types
+class KernelTransport(Transport):  # type: ignore[misc]  # pysyncobj ships no types
     """A pysyncobj transport that exchanges messages with the kernel instead of sockets."""
 
     def __init__(self, send: Callable[[str, dict[str, Any]], None], peers: dict[str, Peer]) -> None:
@@ -133,16 +133,16 @@ class Port(Transport):  # type: ignore[misc]  # pysyncobj ships no types
         """Pass a filtered incoming message to pysyncobj."""
         self._onMessageReceived(self._peers[peer], message)
 
-    def connected(self, peer: str) -> None:
+    def mark_connected(self, peer: str) -> None:
         """Mark a peer as connected, so that pysyncobj sends to it."""
         self._onNodeConnected(self._peers[peer])
 
-    def disconnected(self, peer: str) -> None:
+    def mark_disconnected(self, peer: str) -> None:
         """Mark a peer as disconnected, so that pysyncobj stops sending to it."""
         self._onNodeDisconnected(self._peers[peer])
 
 
-class _NoPoller:
+class _NullPoller:
     """A no-op replacement for pysyncobj's socket poller; the event loop reads the sockets."""
 
     def subscribe(self, *_: object) -> None: ...
@@ -150,7 +150,7 @@ class _NoPoller:
     def poll(self, _timeout: float) -> None: ...
 
 
-class _NoSnapshots:
+class _NullSerializer:
     """A no-op replacement for pysyncobj's snapshot serializer, which pickles and can clear the journal.
 
     With no data to send, the library emits an empty snapshot message. The kernel takes that as the signal that the peer
@@ -164,7 +164,7 @@ class _NoSnapshots:
     def getTransmissionData(self, _node: object) -> None: ...
 
 
-_NAMES = {
+_ATTRIBUTE_ALIASES = {
     "state": "raftState",
     "term": "raftCurrentTerm",
     "leader_node": "raftLeader",
@@ -186,7 +186,7 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
     """Subclass of pysyncobj's node with the unsafe methods overridden, created by `open_raft`."""
 
     # Each slot also gets its alias as a second name, which is faster than a property.
-    __slots__ = tuple(f"_SyncObj__{name}" for name in _NAMES.values())
+    __slots__ = tuple(f"_SyncObj__{name}" for name in _ATTRIBUTE_ALIASES.values())
 
     state: int
     """This node's Raft role: FOLLOWER, CANDIDATE or LEADER."""
@@ -211,17 +211,19 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
     learners: set[Peer]
     """The nodes that receive the log but do not count towards a quorum."""
 
-    def __init__(self, callbacks: Callbacks, node: Peer, peers: dict[str, Peer], conf: Any) -> None:
+    def __init__(
+        self, callbacks: KernelCallbacks, node: Peer, peers: dict[str, Peer], conf: Any
+    ) -> None:
         self._callbacks = callbacks
-        port = Port(callbacks.send, peers)
+        port = KernelTransport(callbacks.send, peers)
         self.heartbeat_at = (
             0.0  # the library's constructor reads all attributes before setting this
         )
         super().__init__(node, list(peers.values()), conf=conf, transport=port)
-        _refuse_missing(
-            [name for name in (*ATTRIBUTE_SEAMS, *Raft.__slots__) if not hasattr(self, name)]
+        _raise_if_members_missing(
+            [name for name in (*REQUIRED_ATTRIBUTES, *Raft.__slots__) if not hasattr(self, name)]
         )
-        self._SyncObj__serializer = _NoSnapshots()
+        self._SyncObj__serializer = _NullSerializer()
         # With a stored commit index beyond the log, this node would commit new entries without a quorum (D7).
         self.commit_index = min(self.commit_index, self._SyncObj__raftLog[-1][1])
         # The scheduler runs the journal's timer. After a long suspend, the library's would fire on every tick.
@@ -320,12 +322,12 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         return index
 
 
-for _name, _slot in zip(_NAMES, Raft.__slots__, strict=True):
+for _name, _slot in zip(_ATTRIBUTE_ALIASES, Raft.__slots__, strict=True):
     setattr(Raft, _name, Raft.__dict__[_slot])
 
 
 def open_raft(
-    callbacks: Callbacks,
+    callbacks: KernelCallbacks,
     *,
     node: str,
     peers: Sequence[str],
@@ -334,13 +336,13 @@ def open_raft(
     heartbeat_s: float,
     election_s: tuple[float, float],
     append_bytes: int,
-) -> tuple[Raft, Port, dict[str, Peer]]:
+) -> tuple[Raft, KernelTransport, dict[str, Peer]]:
     """Create the pysyncobj node on `journal`, and return it with its transport and its peers.
 
     The library's constructor has no parameters for the journal, the poller or the clock, so those module globals are
     patched while it runs.
     """
-    check_seams()
+    check_library_compatibility()
     conf = library.SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=False,
@@ -358,10 +360,10 @@ def open_raft(
     )
     places = {name: place for place, name in enumerate(sorted({node, *peers}))}
     nodes = {name: Peer(name, places[name]) for name in sorted(peers)}
-    before = {name: getattr(library, name) for name in MODULE_SEAMS}
+    before = {name: getattr(library, name) for name in REQUIRED_GLOBALS}
     try:
         library.createJournal = lambda _path: journal
-        library.createPoller = lambda _kind: _NoPoller()
+        library.createPoller = lambda _kind: _NullPoller()
         library.PIPE_NOTIFIER_ENABLED = False
         library.monotonicTime = clock
         raft = Raft(callbacks, Peer(node, places[node]), nodes, conf)

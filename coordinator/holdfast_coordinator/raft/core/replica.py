@@ -12,7 +12,7 @@ from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
     Electorate,
     Member,
-    founders,
+    initial_configuration,
 )
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from holdfast_coordinator.raft.core.messages import Message
-    from holdfast_coordinator.raft.core.pysyncobj_adapter import Port, Raft
+    from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport, Raft
     from holdfast_coordinator.raft.ports import Host
 
 
@@ -79,7 +79,7 @@ class Replica:
 
     raft: Raft
     """The pysyncobj node; set last, with `port` and `peers`, because its constructor calls back into the kernel."""
-    port: Port
+    port: KernelTransport
     peers: dict[str, Peer]
     """The pysyncobj identifier of every node that this node may connect to, by name."""
 
@@ -98,7 +98,7 @@ class Replica:
         self.clock = clock
         self.rng = rng
         self.stats = KernelStats()
-        self.configuration: Configuration = founders([config.node, *config.peers])
+        self.configuration: Configuration = initial_configuration([config.node, *config.peers])
         """The latest cluster membership in the log, committed or not."""
         self.electorate = Electorate(config.node, self.configuration.voters)
         """The voters of the latest cluster membership."""
@@ -110,7 +110,7 @@ class Replica:
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
 
-    def know(self, names: Iterable[str]) -> None:
+    def register_peers(self, names: Iterable[str]) -> None:
         """Create pysyncobj identifiers for the peers that have none yet."""
         for name in sorted(set(names) - self.peers.keys()):
             self.peers[name] = Peer(name, len(self.peers) + 1)
@@ -143,7 +143,7 @@ class Replica:
         self.stamp = max(self.stamp + 1, int(self.clock() * 1_000_000))
         return self.stamp
 
-    def heard_since(self, instant: float) -> list[str]:
+    def peers_responding_since(self, instant: float) -> list[str]:
         """Return the peers that have responded to a message that this leader sent after `instant`."""
         heard_at = self.raft.heard_at
         return [name for name, peer in self.peers.items() if heard_at.get(peer, 0.0) > instant]

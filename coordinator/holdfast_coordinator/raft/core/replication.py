@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import Admission
+    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 REPLICATION_BYTES_PER_TICK = 4 * 2**20
 """Maximum bytes queued for one peer per tick, so that a lagging peer's backlog is not in memory at once."""
 
-COMMIT_TOLD_WITHIN_SECONDS = 0.01
+COMMIT_NOTICE_DELAY_SECONDS = 0.01
 """Maximum time that the leader delays a commit notification in order to combine it with the next append.
 
 This is several times what a nearby client needs for its next request, even on a slow disk. Only clients that watch
@@ -52,7 +52,7 @@ class Replication:
     def __init__(
         self,
         replica: Replica,
-        admission: Admission,
+        admission: DirectoryAdmission,
         transfer: LeadershipTransfer,
         snapshots: SnapshotStore | None,
     ) -> None:
@@ -71,11 +71,11 @@ class Replication:
         self._deferred: set[str] = set()
         """Peers that wait for a snapshot, or for the commit of their own removal."""
         self._reset_stamp: dict[str, int] = {}
-        self.tells_commit_by = float("inf")
+        self.commit_notice_deadline = float("inf")
         """The time by which the leader must send its new commit index to the followers."""
-        self.tells_commit = False
+        self._is_commit_notice_due = False
         """Whether this tick must send the followers a commit index that advanced in an earlier tick."""
-        self._awaited_at: Collection[str] = ()
+        self._peers_awaiting_commit: Collection[str] = ()
         """Peers at which clients wait for entries committed since the last append."""
 
     # Appends.
@@ -87,7 +87,7 @@ class Replication:
             entries = [entry for entry in entries if not replica.is_withheld(peer, entry[1])]
             replica.raft.next_index[replica.peers[peer]] = replica.configuration.index
             self._deferred.add(peer)
-            replica.port.disconnected(peer)
+            replica.port.mark_disconnected(peer)
         append = Append(
             message["term"],
             message["commit_index"],
@@ -101,7 +101,7 @@ class Replication:
         if self._append_bytes[peer] > REPLICATION_BYTES_PER_TICK:
             # pysyncobj keeps queueing appends for as long as it considers the peer connected.
             self._paused.add(peer)
-            replica.port.disconnected(peer)
+            replica.port.mark_disconnected(peer)
 
     def take_appends(self) -> list[tuple[str, Append]]:
         """Return and clear the queued appends, and reset each peer's replication budget."""
@@ -109,29 +109,29 @@ class Replication:
         self._append_bytes.clear()
         return appends
 
-    def resume_paused(self) -> None:
+    def resume_paused_peers(self) -> None:
         """Resume replication to the peers paused in this tick, after their appends were sent."""
         replica = self._replica
         for peer in self._paused - self._blocked:
-            replica.port.connected(peer)
+            replica.port.mark_connected(peer)
             replica.raft.replicate_soon()
         self._paused.clear()
         for peer in self._deferred - self._blocked:
             # Wait for the next heartbeat or proposal: the peer can accept no entries yet.
-            replica.port.connected(peer)
+            replica.port.mark_connected(peer)
         self._deferred.clear()
 
-    def block(self, peer: str) -> None:
+    def block_peer(self, peer: str) -> None:
         """Pause replication to a peer whose send buffer is full."""
         self._blocked.add(peer)
-        self._replica.port.disconnected(peer)
+        self._replica.port.mark_disconnected(peer)
 
-    def unblock(self, peer: str) -> bool:
+    def unblock_peer(self, peer: str) -> bool:
         """Resume replication to a peer whose send buffer has drained; return False if it was not blocked."""
         if peer not in self._blocked:
             return False
         self._blocked.discard(peer)
-        self._replica.port.connected(peer)
+        self._replica.port.mark_connected(peer)
         self._replica.raft.replicate_soon()
         return True
 
@@ -159,11 +159,13 @@ class Replication:
         match_index = raft.match_index[node]
         # After a gap, a follower rejects every append in flight. Only the first rejection moves the leader back.
         reset = ack.reset and ack.stamp > self._reset_stamp.get(peer, -1)
-        counts = self._admission.counts(peer, ack.next_index - 1 if ack.success else match_index)
+        counts = self._admission.can_count_ack(
+            peer, ack.next_index - 1 if ack.success else match_index
+        )
         if ack.success and not counts:
             # The peer keeps receiving appends, but counts towards neither commits nor the leader's lease (D37).
             next_index[node] = max(next_index[node], ack.next_index)
-            return self.has_up_to(peer, ack.next_index - 1)
+            return self._finish_snapshot_transfer(peer, ack.next_index - 1)
         next_before, heard_before = next_index[node], heard_at[node]
         message = {"next_node_idx": ack.next_index, "reset": False, "success": ack.success}
         replica.port.deliver(peer, {"type": "next_node_idx", **message})
@@ -173,7 +175,7 @@ class Replication:
         sent_at = ack.stamp / 1_000_000 if counts else heard_before
         heard_at[node] = max(heard_before, sent_at)
         if ack.success:
-            self.has_up_to(peer, ack.next_index - 1)
+            self._finish_snapshot_transfer(peer, ack.next_index - 1)
         if reset:
             self._reset_stamp[peer] = replica.stamp
             matches = raft.match_index[node]
@@ -181,7 +183,7 @@ class Replication:
             raft.replicate_soon()
         return None
 
-    def became_leader(self) -> None:
+    def on_became_leader(self) -> None:
         """Forget the append rejections of earlier terms when this node becomes leader."""
         self._reset_stamp.clear()
 
@@ -195,7 +197,7 @@ class Replication:
         """
         replica = self._replica
         self._deferred.add(peer)
-        replica.port.disconnected(peer)
+        replica.port.mark_disconnected(peer)
         if self._snapshots is None:
             return replica.drop("outgoing")
         offer = self._snapshots.needed(
@@ -209,7 +211,7 @@ class Replication:
             replica.send(peer, offer)
         return None
 
-    def on_snapshot_answer(self, peer: str, response: SnapshotAnswer) -> None:
+    def on_snapshot_response(self, peer: str, response: SnapshotAnswer) -> None:
         """Handle a follower's snapshot progress report by sending the next chunks."""
         replica, raft = self._replica, self._replica.raft
         if response.term > raft.term:
@@ -220,7 +222,7 @@ class Replication:
             return replica.drop("ack of what was never sent")
         # The peer is alive, although it acknowledges nothing yet (D20).
         node = replica.peers[peer]
-        if self._admission.counts(peer, raft.match_index[node]):
+        if self._admission.can_count_ack(peer, raft.match_index[node]):
             raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
         for chunk in self._snapshots.answered(
             peer, response, term=raft.term, new_stamp=replica.new_stamp
@@ -233,7 +235,7 @@ class Replication:
         if self._snapshots is not None:
             self._snapshots.close()
 
-    def has_up_to(self, peer: str, index: int) -> None:
+    def _finish_snapshot_transfer(self, peer: str, index: int) -> None:
         """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot."""
         if self._snapshots is not None and self._snapshots.acknowledged(peer, index):
             self._replica.stats.snapshots_sent += 1
@@ -246,7 +248,7 @@ class Replication:
         config = replica.config
         last = last_before = message_filter.last_index(replica.journal)
         limit = raft.commit_index + config.max_uncommitted_entries
-        while last < limit and not self._transfer.is_under_way:
+        while last < limit and not self._transfer.is_in_progress:
             payload = replica.host.next_batch(raft.term)
             if payload is None:
                 break
@@ -256,35 +258,35 @@ class Replication:
                     f"{config.max_entry_bytes}"
                 )
             last = raft.append_command(ENTRY_OWN + payload)
-        if last > last_before or self.tells_commit:
-            self.tells_commit_by = float("inf")
+        if last > last_before or self._is_commit_notice_due:
+            self.commit_notice_deadline = float("inf")
             raft.send_appends()
-        elif self._awaited_at:
-            self._tell_commit()
-        self._awaited_at = ()
+        elif self._peers_awaiting_commit:
+            self._send_commit_notice()
+        self._peers_awaiting_commit = ()
 
-    def _tell_commit(self) -> None:
+    def _send_commit_notice(self) -> None:
         """Send the commit index to the up-to-date peers at which clients are waiting."""
         replica, raft = self._replica, self._replica.raft
         _, last, last_term = replica.journal[-1]
         append = Append(raft.term, raft.commit_index, last, last_term, replica.new_stamp(), ())
-        for name in sorted(self._awaited_at):
+        for name in sorted(self._peers_awaiting_commit):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:
                 self._appends.append((name, append))
-        self.tells_commit_by = replica.clock() + COMMIT_TOLD_WITHIN_SECONDS
+        self.commit_notice_deadline = replica.clock() + COMMIT_NOTICE_DELAY_SECONDS
 
-    def committed(self, awaited_at: Collection[str]) -> None:
+    def schedule_commit_notice(self, awaited_at: Collection[str]) -> None:
         """Schedule the notification of followers about newly committed entries.
 
         A client often sends its next request right after a response, so the leader briefly waits for the next append,
         which carries the commit index anyway. That halves the messages. The peers in `awaited_at` have waiting clients
         and are notified in this round; if the round is already over, all peers are notified in the next.
         """
-        self._awaited_at = awaited_at
-        by = self._replica.clock() + (0.0 if awaited_at else COMMIT_TOLD_WITHIN_SECONDS)
-        self.tells_commit_by = min(self.tells_commit_by, by)
+        self._peers_awaiting_commit = awaited_at
+        by = self._replica.clock() + (0.0 if awaited_at else COMMIT_NOTICE_DELAY_SECONDS)
+        self.commit_notice_deadline = min(self.commit_notice_deadline, by)
 
     def begin_tick(self) -> None:
         """Decide whether this tick must send a delayed commit notification."""
-        self.tells_commit = self.tells_commit_by <= self._replica.clock()
+        self._is_commit_notice_due = self.commit_notice_deadline <= self._replica.clock()

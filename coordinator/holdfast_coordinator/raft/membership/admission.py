@@ -16,29 +16,31 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.peers import PeerBook
 
 
-class Admission:
+class DirectoryAdmission:
     """Component that tracks, from the log, which data directory may vote and acknowledge for each node.
 
     Without a peer registry, every directory is accepted.
     """
 
-    def __init__(self, replica: Replica, book: PeerBook | None) -> None:
+    def __init__(self, replica: Replica, registry: PeerBook | None) -> None:
         self._replica = replica
-        self._book = book
+        self._registry = registry
         self.to_disconnect: set[str] = set()
         """Removed or replaced peers whose connections the engine must close."""
 
     def may_vote(self, term: int) -> bool:
         """Return whether this node may vote in `term`."""
-        return self._book is None or self._book.may_vote(term)
+        return self._registry is None or self._registry.may_vote(term)
 
-    def counts(self, peer: str, index: int) -> bool:
+    def can_count_ack(self, peer: str, index: int) -> bool:
         """Return whether the peer's acknowledgement up to `index` counts towards a quorum."""
-        return self._book is None or self._book.counts(peer, index, self._replica.raft.commit_index)
+        return self._registry is None or self._registry.can_count_ack(
+            peer, index, self._replica.raft.commit_index
+        )
 
     def peer_connected(self, peer: str) -> None:
         """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
-        if self._book is not None and (admitted := self._book.admissions()):
+        if self._registry is not None and (admitted := self._registry.admissions()):
             self._replica.send(peer, Admissions(tuple(admitted)))
 
     def propose(self, node: str, directory: str) -> bool:
@@ -49,7 +51,7 @@ class Admission:
             progress.
         """
         replica, raft = self._replica, self._replica.raft
-        if self._book is None or not raft.is_leader or node in replica.connected:
+        if self._registry is None or not raft.is_leader or node in replica.connected:
             return False
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
@@ -58,65 +60,65 @@ class Admission:
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
         if not any(log[position][0] == command for position in unapplied):
-            self.appended(replica.append(command), command)
+            self.on_entry_appended(replica.append(command), command)
         return True
 
-    def appended(self, index: int, command: bytes) -> None:
+    def on_entry_appended(self, index: int, command: bytes) -> None:
         """Start refusing a node's old data directory once the entry that replaces it is in the log.
 
         If the entry is later truncated, the refusal lasts until the next restart. Refusing is always safe, and the
         operator can retry.
         """
-        book = self._book
-        if book is None:
+        registry = self._registry
+        if registry is None:
             return
         name, directory = parse_admission(command)
-        known = book.known.get(name)
+        known = registry.known.get(name)
         if name == self._replica.config.node or (known is not None and index <= known.admission):
             return
-        book.retiring[name] = directory
-        self._retire(name)
+        registry.pending_replacements[name] = directory
+        self._retire_old_directory(name)
 
-    def committed(self, name: str, index: int, directory: str) -> None:
+    def on_entry_committed(self, name: str, index: int, directory: str) -> None:
         """Start accepting a node's new data directory once its admission is committed, and notify the peers."""
-        book = self._book
-        if book is None:
+        registry = self._registry
+        if registry is None:
             return
-        is_new = book.admit(name, index, directory)
-        if book.retiring.get(name) == directory:
-            del book.retiring[name]
+        is_new = registry.admit(name, index, directory)
+        if registry.pending_replacements.get(name) == directory:
+            del registry.pending_replacements[name]
         if not is_new:
             return
-        self._retire(name)
+        self._retire_old_directory(name)
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, Admissions(tuple(book.admissions())))
+            self._replica.send(peer, Admissions(tuple(registry.admissions())))
 
-    def learn(self, configuration: Configuration) -> None:
+    def record_member_directories(self, configuration: Configuration) -> None:
         """Record the data directory ids that a membership entry lists.
 
         Each was admitted, or bootstrapped the cluster, before the entry was written. A different id under this node's
         own name is skipped, because its admission entry deals with that case.
         """
-        book = self._book
-        if book is None:
+        registry = self._registry
+        if registry is None:
             return
         for member in configuration.members:
             if not member.directory or (
-                member.name == book.node and member.directory != book.directory
+                member.name == registry.node and member.directory != registry.directory
             ):
                 continue
             if member.admission:
-                self.committed(member.name, member.admission, member.directory)
+                self.on_entry_committed(member.name, member.admission, member.directory)
             else:
-                book.learn_founder(member.name, member.directory)
+                registry.record_founder_directory(member.name, member.directory)
 
-    def caught_up(self) -> None:
+    def enable_voting_if_caught_up(self) -> None:
         """Let this node vote from the next term on, once its log has committed the admission of its data directory."""
-        if self._book is not None:
+        if self._registry is not None:
             raft = self._replica.raft
-            self._book.caught_up(raft.commit_index, raft.term)
+            self._registry.enable_voting_if_caught_up(raft.commit_index, raft.term)
 
-    def _retire(self, name: str) -> None:
+    def _retire_old_directory(self, name: str) -> None:
         """Discard the acknowledgements of a node's lost disk, and close its connection."""
         replica = self._replica
         if name in replica.peers:

@@ -33,10 +33,10 @@ PACKED_BYTES_MAX: Final = 64 * 1024
 
 SNAPSHOT_MAGIC: Final = b"\xc1HFMEMB1"
 """Prefix of a snapshot payload that includes the membership; no msgpack value starts with 0xc1."""
-_SECTION = struct.Struct("<QI")
+_SNAPSHOT_SECTION_HEADER = struct.Struct("<QI")
 
 
-class Unreadable(ValueError):
+class ConfigurationDecodeError(ValueError):
     """An encoded cluster membership is malformed or has an unsupported version."""
 
 
@@ -90,13 +90,13 @@ class Configuration:
 
     def with_learner(self, member: Member) -> tuple[Member, ...]:
         """Return the members with `member` added as a learner."""
-        return _sorted([*self.members, replace(member, votes=False)])
+        return _sort_by_name([*self.members, replace(member, votes=False)])
 
     def with_vote(self, name: str) -> tuple[Member, ...]:
         """Return the members with `name` promoted to voter."""
         return tuple([replace(m, votes=m.votes or m.name == name) for m in self.members])
 
-    def without(self, name: str) -> tuple[Member, ...]:
+    def without_member(self, name: str) -> tuple[Member, ...]:
         """Return the members with `name` removed."""
         return tuple([member for member in self.members if member.name != name])
 
@@ -118,7 +118,7 @@ class Electorate:
         """The voters other than this node."""
         return self.voters - {self.node}
 
-    def decides(self, others: Iterable[str]) -> bool:
+    def has_quorum_with(self, others: Iterable[str]) -> bool:
         """Return whether this node and `others` together form a quorum."""
         return is_majority([self.node, *others], self.voters)
 
@@ -128,12 +128,12 @@ def is_majority(names: Iterable[str], voters: frozenset[str]) -> bool:
     return 2 * len(voters.intersection(names)) > len(voters)
 
 
-def founders(names: Iterable[str]) -> Configuration:
+def initial_configuration(names: Iterable[str]) -> Configuration:
     """Return the initial membership of a cluster with these nodes."""
-    return Configuration(0, _sorted(map(Member, names)))
+    return Configuration(0, _sort_by_name(map(Member, names)))
 
 
-def located(
+def resolve_member_addresses(
     configuration: Configuration, places: Mapping[str, Member], epoch: int
 ) -> tuple[Member, ...]:
     """Return the members, with the addresses from cluster.yml if that file is newer than the log entry."""
@@ -148,58 +148,72 @@ def located(
     )
 
 
-def pack(members: Iterable[Member], epoch: int = 0) -> bytes:
+def encode_members(members: Iterable[Member], epoch: int = 0) -> bytes:
     """Encode a member list deterministically as msgpack."""
     fields = [
         [m.name, m.raft[0], m.raft[1], m.http, m.votes, m.directory, m.admission]
-        for m in _sorted(members)
+        for m in _sort_by_name(members)
     ]
     packed: bytes = msgpack.packb([FORMAT_VERSION, epoch, fields])
     return packed
 
 
-def unpack(index: int, data: bytes) -> Configuration:
+def decode_configuration(index: int, data: bytes) -> Configuration:
     """Decode and validate the member list stored at log index `index`.
 
     Raises:
         Unreadable: The data is malformed or has an unsupported version.
     """
     if len(data) > PACKED_BYTES_MAX:
-        raise Unreadable(f"the member list has {len(data)} bytes; the limit is {PACKED_BYTES_MAX}")
+        raise ConfigurationDecodeError(
+            f"the member list has {len(data)} bytes; the limit is {PACKED_BYTES_MAX}"
+        )
     try:
         version, epoch, fields = msgpack.unpackb(
             data, strict_map_key=True, max_map_len=0, max_ext_len=0
         )
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError):
-        raise Unreadable("the member list is not a valid msgpack array of three fields") from None
+        raise ConfigurationDecodeError(
+            "the member list is not a valid msgpack array of three fields"
+        ) from None
     if type(version) is not int or version != FORMAT_VERSION or type(fields) is not list:
-        raise Unreadable("the member list has an unknown format version")
+        raise ConfigurationDecodeError("the member list has an unknown format version")
     if type(epoch) is not int or not 0 <= epoch < NUMBER_MAX:
-        raise Unreadable("the member list's epoch is not an integer or is out of range")
-    members = tuple([_member(each) for each in fields])
+        raise ConfigurationDecodeError(
+            "the member list's epoch is not an integer or is out of range"
+        )
+    members = tuple([_decode_member(each) for each in fields])
     names = [member.name for member in members]
     if not 0 < len(members) <= MEMBERS_MAX or names != sorted(set(names)):
-        raise Unreadable(f"the member list must have 1 to {MEMBERS_MAX} unique, sorted names")
+        raise ConfigurationDecodeError(
+            f"the member list must have 1 to {MEMBERS_MAX} unique, sorted names"
+        )
     if not any(member.votes for member in members):
-        raise Unreadable("the member list has no voter")
+        raise ConfigurationDecodeError("the member list has no voter")
     return Configuration(index, members, epoch)
 
 
-def _member(fields: Any) -> Member:
+def _decode_member(fields: Any) -> Member:
     types = [str, str, int, str, bool, str, int]
     if type(fields) is not list or [type(each) for each in fields] != types:
-        raise Unreadable("a member record must have seven fields of the expected types")
+        raise ConfigurationDecodeError(
+            "a member record must have seven fields of the expected types"
+        )
     name, host, port, http, votes, directory, admission = fields
     sizes = [len(text.encode("utf-8", "replace")) for text in (name, host, http)]
     if not 0 < sizes[0] <= NAME_BYTES_MAX or max(sizes[1:]) > ADDRESS_BYTES_MAX:
-        raise Unreadable("a member's name is empty, or its name or address is too long")
+        raise ConfigurationDecodeError(
+            "a member's name is empty, or its name or address is too long"
+        )
     is_id = len(directory) == 2 * DIRECTORY_BYTES and set(directory) <= set("0123456789abcdef")
     if not (is_id or not directory) or not 0 <= admission < NUMBER_MAX or not 0 <= port <= PORT_MAX:
-        raise Unreadable(f"member {name!r} has an invalid port, directory id or admission index")
+        raise ConfigurationDecodeError(
+            f"member {name!r} has an invalid port, directory id or admission index"
+        )
     return Member(name, (host, port), http, votes, directory, admission)
 
 
-def _sorted(members: Iterable[Member]) -> tuple[Member, ...]:
+def _sort_by_name(members: Iterable[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.name))
 
 
@@ -210,8 +224,13 @@ def wrap(configuration: Configuration | None, state: bytes) -> bytes:
     """Build a snapshot payload from the state, preceded by the membership if that has ever changed."""
     if configuration is None or configuration.index == 0:
         return state
-    packed = pack(configuration.members, configuration.epoch)
-    return SNAPSHOT_MAGIC + _SECTION.pack(configuration.index, len(packed)) + packed + state
+    packed = encode_members(configuration.members, configuration.epoch)
+    return (
+        SNAPSHOT_MAGIC
+        + _SNAPSHOT_SECTION_HEADER.pack(configuration.index, len(packed))
+        + packed
+        + state
+    )
 
 
 def unwrap(payload: bytes) -> tuple[Configuration | None, bytes]:
@@ -222,8 +241,8 @@ def unwrap(payload: bytes) -> tuple[Configuration | None, bytes]:
     """
     if not payload.startswith(SNAPSHOT_MAGIC):
         return None, payload
-    begin = len(SNAPSHOT_MAGIC) + _SECTION.size
+    begin = len(SNAPSHOT_MAGIC) + _SNAPSHOT_SECTION_HEADER.size
     if len(payload) < begin:
-        raise Unreadable("the member list in the snapshot is truncated")
-    index, length = _SECTION.unpack_from(payload, len(SNAPSHOT_MAGIC))
-    return unpack(index, payload[begin : begin + length]), payload[begin + length :]
+        raise ConfigurationDecodeError("the member list in the snapshot is truncated")
+    index, length = _SNAPSHOT_SECTION_HEADER.unpack_from(payload, len(SNAPSHOT_MAGIC))
+    return decode_configuration(index, payload[begin : begin + length]), payload[begin + length :]

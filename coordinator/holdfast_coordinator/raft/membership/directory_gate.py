@@ -11,7 +11,7 @@ from holdfast_coordinator.raft.membership.peers import (
     Introduction,
     PeerBook,
     Verdict,
-    advice,
+    explain_refusal,
 )
 
 if TYPE_CHECKING:
@@ -27,26 +27,28 @@ class DirectoryGate:
     A refusal is logged once until its reason changes. A disk error stops the engine through `fail`.
     """
 
-    def __init__(self, book: PeerBook, fail: Callable[[Exception], None]) -> None:
+    def __init__(self, registry: PeerBook, fail: Callable[[Exception], None]) -> None:
         self._fail = fail
-        self._book = book
+        self._registry = registry
         self._logged_refusals: dict[tuple[str, str], str] = {}
 
     def introduce(self) -> Introduction:
         """Return this node's identity for the handshake."""
-        return self._book.introduce()
+        return self._registry.introduce()
 
     def judge(self, peer: str, theirs: Introduction) -> Verdict:
         """Decide whether to accept a peer's identity, and log a new refusal."""
-        verdict = self._book.judge(peer, theirs)
+        verdict = self._registry.judge(peer, theirs)
         if verdict.code != ACCEPTED and self._is_new_refusal("judge", peer, verdict.code):
-            log.warning("%s refuses %s: %s", self._book.node, peer, advice(peer, verdict.code))
+            log.warning(
+                "%s refuses %s: %s", self._registry.node, peer, explain_refusal(peer, verdict.code)
+            )
         return verdict
 
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
         """Record a mutually accepted handshake; return False if it cannot be saved to disk."""
         try:
-            self._book.met(peer, theirs, verdict)
+            self._registry.met(peer, theirs, verdict)
         except EngineFailure as failure:
             self._fail(failure)
             return False
@@ -57,7 +59,7 @@ class DirectoryGate:
     def refused_by(self, peer: str, code: str) -> None:
         """Log that a peer refused this node, unless the same reason was already logged."""
         if self._is_new_refusal("refused", peer, code):
-            log.error("%s refuses this node: %s", peer, advice(self._book.node, code))
+            log.error("%s refuses this node: %s", peer, explain_refusal(self._registry.node, code))
 
     def _is_new_refusal(self, direction: str, peer: str, code: str) -> bool:
         before, self._logged_refusals[direction, peer] = (

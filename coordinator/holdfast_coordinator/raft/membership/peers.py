@@ -46,7 +46,7 @@ PEERS_NAME = "peers"
 FORMAT_VERSION = 1
 ID_BYTES = 16
 DIGEST_BYTES = 16
-BOOTS_PER_ENTRY = 1024
+BOOT_NUMBERS_PER_LOG_INDEX = 1024
 """Boot numbers reserved per log index, so that a replacement disk never reuses one of the lost disk's.
 
 A node that comes up writes an entry each time. Boot numbers stay exact in JSON for 8 * 10**12 entries.
@@ -56,11 +56,11 @@ NEWCOMER, FOUNDER, MEMBER = 0, 1, 2
 """A node's state in the handshake: not yet admitted, bootstrapping a cluster, or a full member."""
 
 ACCEPTED = "accepted"
-ANOTHER_DIRECTORY = "another data directory"
+DIRECTORY_MISMATCH = "another data directory"
 NOT_A_MEMBER = "not a member"
 NEW_DIRECTORY = "new data directory"
 OTHER_LIMITS = "other limits"
-VERDICTS = frozenset({ACCEPTED, ANOTHER_DIRECTORY, NEW_DIRECTORY, NOT_A_MEMBER, OTHER_LIMITS})
+VERDICTS = frozenset({ACCEPTED, DIRECTORY_MISMATCH, NEW_DIRECTORY, NOT_A_MEMBER, OTHER_LIMITS})
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Verdict:
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class RegisteredDirectory:
     """A registered data directory id and the log index that admitted it (0 if present since bootstrap)."""
 
     directory: str
@@ -112,8 +112,8 @@ class PeerBook:
         self.node = node
         self.directory = directory
         self.founding = False
-        self.known: dict[str, Known] = {}
-        self.retiring: dict[str, str] = {}
+        self.known: dict[str, RegisteredDirectory] = {}
+        self.pending_replacements: dict[str, str] = {}
         """The new directory id of each node whose disk replacement is in the log but not yet applied."""
         self.refused: dict[str, str] = {}
         """The directory id with which each member was last refused, which an operator may admit."""
@@ -127,18 +127,18 @@ class PeerBook:
         """The nodes that may connect to this node, and this node itself."""
         self._files = files
         self._limits = limits
-        self._votes_above: int | None = None
-        self._start = ""
+        self._votes_after_term: int | None = None
+        self._restored_state_digest = ""
 
     @classmethod
     def found_from(
         cls, files: Directory, *, node: str, directory: str, members: Iterable[str], start: bytes
     ) -> None:
         """Write the `peers` file of a node restored from a backup; `start` is the digest of the restored state."""
-        book = cls(files, node=node, directory=directory, members=members)
-        book._start = start.hex()
-        book._begin_founding()
-        book._save()
+        registry = cls(files, node=node, directory=directory, members=members)
+        registry._restored_state_digest = start.hex()
+        registry._begin_bootstrap()
+        registry._save()
 
     @classmethod
     def open(
@@ -159,20 +159,20 @@ class PeerBook:
         Raises:
             EngineFailure: The file is damaged, too new or inaccessible.
         """
-        book = cls(files, node=node, directory=directory, members=members, limits=limits)
+        registry = cls(files, node=node, directory=directory, members=members, limits=limits)
         try:
             names = files.names()
             if PEERS_NAME in names:
-                book._load()
-                return book
+                registry._load()
+                return registry
             # A journal without this file was written by an older version, and has lost nothing.
             has_journal = any(name.startswith("journal-") for name in names)
             if bootstrap or has_journal:
-                book._begin_founding()
-            book._save()
+                registry._begin_bootstrap()
+            registry._save()
         except OSError as error:
             raise EngineFailure(f"{files.path / PEERS_NAME} cannot be used: {error}") from error
-        return book
+        return registry
 
     # Queries.
 
@@ -182,7 +182,7 @@ class PeerBook:
         return self.voters <= self.known.keys()
 
     @property
-    def _is_settled(self) -> bool:
+    def _is_founder_set_final(self) -> bool:
         """Whether the set of initial members is final and no longer follows cluster.yml."""
         return self.is_admitted and not self.founding and self.founders <= self.known.keys()
 
@@ -196,12 +196,14 @@ class PeerBook:
         own = self.known.get(self.node)
         if own is None or not self.is_complete:
             return False
-        return own.admission == 0 or (self._votes_above is not None and term > self._votes_above)
+        return own.admission == 0 or (
+            self._votes_after_term is not None and term > self._votes_after_term
+        )
 
-    def counts(self, peer: str, index: int, commit_index: int) -> bool:
+    def can_count_ack(self, peer: str, index: int, commit_index: int) -> bool:
         """Return whether the peer's acknowledgement up to `index` counts towards a quorum."""
         known = self.known.get(peer)
-        if known is None or peer in self.retiring:
+        if known is None or peer in self.pending_replacements:
             return False
         return known.admission <= min(index, commit_index)
 
@@ -216,7 +218,7 @@ class PeerBook:
             time 2  n1 replays the log and returns the old outcome to its new seventh request
         """
         own = self.known.get(self.node)
-        return (0 if own is None else own.admission) * BOOTS_PER_ENTRY + opened
+        return (0 if own is None else own.admission) * BOOT_NUMBERS_PER_LOG_INDEX + opened
 
     def admissions(self) -> list[tuple[str, int, str]]:
         """Return (node, log index, directory id) for every data directory admitted after bootstrap."""
@@ -231,50 +233,52 @@ class PeerBook:
     def introduce(self) -> Introduction:
         """Return this node's identity for the handshake."""
         state = FOUNDER if self.founding else MEMBER if self.is_admitted else NEWCOMER
-        return Introduction(bytes.fromhex(self.directory), self._limits_told(state), state)
+        return Introduction(
+            bytes.fromhex(self.directory), self._expected_limits_digest(state), state
+        )
 
     def judge(self, peer: str, theirs: Introduction) -> Verdict:
         """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
-        if theirs.limits != self._limits_told(theirs.state):
+        if theirs.limits != self._expected_limits_digest(theirs.state):
             return Verdict(OTHER_LIMITS)
         if peer not in self.members:
             return Verdict(NOT_A_MEMBER)
         directory = theirs.directory.hex()
         known = self.known.get(peer)
         if known is None:
-            return self._judge_stranger(peer, theirs)
-        if known.directory == directory and peer not in self.retiring:
+            return self._check_unknown_peer(peer, theirs)
+        if known.directory == directory and peer not in self.pending_replacements:
             return Verdict(ACCEPTED, known.admission)
         if known.directory != directory:
-            self._refuse(peer, theirs)
-        return Verdict(ANOTHER_DIRECTORY)
+            self._record_refusal(peer, theirs)
+        return Verdict(DIRECTORY_MISMATCH)
 
-    def _refuse(self, peer: str, theirs: Introduction) -> None:
+    def _record_refusal(self, peer: str, theirs: Introduction) -> None:
         self.refused[peer] = theirs.directory.hex()
         self.newcomers.pop(peer, None)
         if theirs.state != MEMBER:
             self.newcomers[peer] = theirs.directory.hex()
 
-    def _judge_stranger(self, peer: str, theirs: Introduction) -> Verdict:
+    def _check_unknown_peer(self, peer: str, theirs: Introduction) -> Verdict:
         own = self.known.get(self.node)
         if self.founding and theirs.state != NEWCOMER:
             return Verdict()
         is_admitted_late = not self.founding and (own is None or own.admission > 0)
         if is_admitted_late and theirs.state == MEMBER:
             return Verdict()  # a node that joined later trusts the members that it has not seen yet
-        self._refuse(peer, theirs)
+        self._record_refusal(peer, theirs)
         return Verdict(NEW_DIRECTORY)
 
     def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> None:
         """Record a mutually accepted handshake; `verdict` is the peer's decision about this node."""
-        before = self._fields()
+        before = self._stored_fields()
         own = self.known.get(self.node)
         if verdict.admission > (0 if own is None else own.admission):
             self._become_admitted(verdict.admission)
         if peer not in self.known:
-            self.known[peer] = Known(theirs.directory.hex(), 0)
-        self._leave_founding_if_complete()
-        if self._fields() != before:
+            self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
+        self._finish_bootstrap_if_complete()
+        if self._stored_fields() != before:
             self._save()
 
     # Updates from the log.
@@ -296,55 +300,59 @@ class PeerBook:
                 )
             self._become_admitted(index)
         else:
-            self.known[name] = Known(directory, index)
+            self.known[name] = RegisteredDirectory(directory, index)
         for refused in (self.refused, self.newcomers):
             if refused.get(name) == directory:
                 del refused[name]
         self._save()
         return True
 
-    def learn_founder(self, name: str, directory: str) -> None:
+    def record_founder_directory(self, name: str, directory: str) -> None:
         """Record an initial member's data directory id, unless one is already known."""
         if name not in self.known:
-            self.known[name] = Known(directory, 0)
+            self.known[name] = RegisteredDirectory(directory, 0)
             self._save()
 
-    def caught_up(self, commit_index: int, term: int) -> None:
+    def enable_voting_if_caught_up(self, commit_index: int, term: int) -> None:
         """Let this node vote from the next term on, once `commit_index` covers the admission of its data directory."""
         own = self.known.get(self.node)
-        if own is None or self._votes_above is not None or not 0 < own.admission <= commit_index:
+        if (
+            own is None
+            or self._votes_after_term is not None
+            or not 0 < own.admission <= commit_index
+        ):
             return
-        self._votes_above = term
+        self._votes_after_term = term
         self._save()
 
     # Helpers.
 
-    def _limits_told(self, state: int) -> bytes:
+    def _expected_limits_digest(self, state: int) -> bytes:
         """Return the limits digest that a node in `state` must present in the handshake.
 
         During bootstrap the digest also covers the restored state. A node that has finished bootstrap has already
         matched both.
         """
-        if state != FOUNDER or not self._start:
+        if state != FOUNDER or not self._restored_state_digest:
             return self._limits
-        combined = self._limits + bytes.fromhex(self._start)
+        combined = self._limits + bytes.fromhex(self._restored_state_digest)
         return hashlib.blake2b(combined, digest_size=DIGEST_BYTES).digest()
 
-    def _begin_founding(self) -> None:
+    def _begin_bootstrap(self) -> None:
         self.founding = True
-        self.known[self.node] = Known(self.directory, 0)
-        self._leave_founding_if_complete()
+        self.known[self.node] = RegisteredDirectory(self.directory, 0)
+        self._finish_bootstrap_if_complete()
 
     def _become_admitted(self, index: int) -> None:
-        self.known[self.node] = Known(self.directory, index)
+        self.known[self.node] = RegisteredDirectory(self.directory, index)
         self.founding = False
-        self._votes_above = None
+        self._votes_after_term = None
 
-    def _leave_founding_if_complete(self) -> None:
+    def _finish_bootstrap_if_complete(self) -> None:
         if self.founding and self.is_complete:
             self.founding = False
 
-    def _fields(self) -> dict[str, Any]:
+    def _stored_fields(self) -> dict[str, Any]:
         fields: dict[str, Any] = {
             "format": FORMAT_VERSION,
             "founding": self.founding,
@@ -352,14 +360,18 @@ class PeerBook:
                 name: [known.directory, known.admission]
                 for name, known in sorted(self.known.items())
             },
-            "votes_above": self._votes_above,
+            "votes_above": self._votes_after_term,
         }
-        if self._is_settled:
+        if self._is_founder_set_final:
             fields["founders"] = sorted(self.founders)
-        return fields | {"start": self._start} if self._start else fields
+        return (
+            fields | {"start": self._restored_state_digest}
+            if self._restored_state_digest
+            else fields
+        )
 
     def _save(self) -> None:
-        line = json.dumps(self._fields(), sort_keys=True).encode()
+        line = json.dumps(self._stored_fields(), sort_keys=True).encode()
         try:
             replace_file(self._files, PEERS_NAME, b"%s %08x\n" % (line, crc32c(line)))
         except OSError as error:
@@ -382,9 +394,9 @@ class PeerBook:
                 f"{FORMAT_VERSION}; start the newer version of holdfast that wrote it"
             )
         self.founding = fields["founding"]
-        self.known = {name: Known(*known) for name, known in fields["known"].items()}
-        self._votes_above = fields["votes_above"]
-        self._start = fields.get("start", "")
+        self.known = {name: RegisteredDirectory(*known) for name, known in fields["known"].items()}
+        self._votes_after_term = fields["votes_above"]
+        self._restored_state_digest = fields.get("start", "")
         if "founders" in fields:
             self.founders = self.voters = self.members = frozenset(fields["founders"])
             return
@@ -393,7 +405,7 @@ class PeerBook:
         own = self.known.get(self.node)
         if own is not None and own.admission == 0 and not self.founding:
             self.founders = self.voters = self.members = frozenset(self.known)
-        if self._is_settled:
+        if self._is_founder_set_final:
             self._save()
 
 
@@ -412,7 +424,7 @@ def is_founded(path: Path) -> bool:
         return True  # the node itself says what is wrong with it
 
 
-def advice(node: str, code: str) -> str:
+def explain_refusal(node: str, code: str) -> str:
     """Return the explanation and remedy to log when `node` is refused in a handshake."""
     match code:
         case "another data directory" | "new data directory":
@@ -428,7 +440,7 @@ def advice(node: str, code: str) -> str:
             )
         case "other limits":
             return (
-                f"{node} runs with different limits, or was restored from a different backup or with different options; all "
+                f"{node} runs with other machine limits, or was restored from another backup or with different options; all "
                 "nodes need the same `limits` and `quotas`, and the same restore"
             )
     return "the peer gave no reason for refusing the connection"

@@ -36,7 +36,7 @@ from holdfast_coordinator.raft.core.messages import (
     ChangeAnswer,
     ChangeRequest,
     Members,
-    members_command,
+    encode_members_entry,
     parse_members,
 )
 from holdfast_coordinator.raft.errors import AdminRefused
@@ -45,9 +45,9 @@ from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
     Electorate,
     Member,
-    founders,
+    initial_configuration,
     is_majority,
-    located,
+    resolve_member_addresses,
 )
 
 if TYPE_CHECKING:
@@ -55,12 +55,12 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import Admission
+    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.peers import PeerBook
 
 
 @dataclass(frozen=True, slots=True)
-class _Round:
+class _CatchUpRound:
     """One round of a learner's catch-up: the log index to reach (`goal`) and the start time (`since`).
 
     The learner has caught up when a round takes at most one election timeout (Raft thesis, 4.2.1).
@@ -82,23 +82,25 @@ class Membership:
     def __init__(
         self,
         replica: Replica,
-        admission: Admission,
+        admission: DirectoryAdmission,
         transfer: LeadershipTransfer,
-        book: PeerBook | None,
+        registry: PeerBook | None,
     ) -> None:
         self._replica = replica
         self._admission = admission
         self._transfer = transfer
-        self._book = book
-        names = [replica.config.node, *replica.config.peers] if book is None else book.founders
-        self._founders = founders(names)
-        self._places = {member.name: member for member in replica.config.places}
+        self._registry = registry
+        names = (
+            [replica.config.node, *replica.config.peers] if registry is None else registry.founders
+        )
+        self._founders = initial_configuration(names)
+        self._configured_addresses = {member.name: member for member in replica.config.places}
         self._epoch = replica.config.epoch
         self._history = [self._founders]
         """The last membership known to be committed, followed by the uncommitted ones."""
-        self._told: Configuration | None = None
+        self._peer_configuration: Configuration | None = None
         """A membership reported by a peer that is newer than any in the local log."""
-        self._round: _Round | None = None
+        self._catch_up_round: _CatchUpRound | None = None
         self.members: tuple[Member, ...] = ()
         """The members with their current addresses; replaced by a new object on every change."""
         self.contacts: dict[str, Member] = {}
@@ -106,7 +108,7 @@ class Membership:
 
     # Updates from the log.
 
-    def begin(
+    def load_from_log(
         self, snapshot: Configuration | None, entries: Iterable[tuple[bytes, int, int]]
     ) -> None:
         """Load the membership from the snapshot and the log entries at startup."""
@@ -115,20 +117,20 @@ class Membership:
             if command[:1] == ENTRY_MEMBERS and index > self._history[-1].index:
                 self._history.append(parse_members(index, command))
         for configuration in self._history:
-            self._admission.learn(configuration)
+            self._admission.record_member_directories(configuration)
         self._use()
 
     def installed(self, snapshot: Configuration | None) -> None:
         """Reset the membership to that of a snapshot installed from the leader."""
         self._history = [snapshot or self._founders]
-        self._admission.learn(self._history[0])
+        self._admission.record_member_directories(self._history[0])
         self._use()
 
-    def appended(self, index: int, command: bytes) -> None:
+    def on_entry_appended(self, index: int, command: bytes) -> None:
         """Activate a newly appended membership entry, and announce it to the connected peers."""
         configuration = parse_members(index, command)
         self._history.append(configuration)
-        self._admission.learn(configuration)
+        self._admission.record_member_directories(configuration)
         self._use()
         for peer in sorted(self._replica.connected):
             self._replica.send(peer, Members(configuration))
@@ -141,7 +143,7 @@ class Membership:
             self._history.pop()
         self._use()
 
-    def committed(self, index: int) -> None:
+    def on_entry_committed(self, index: int) -> None:
         """Drop the memberships that a committed entry supersedes, and disconnect removed nodes."""
         history = self._history
         while len(history) > 1 and history[1].index <= index:
@@ -158,29 +160,29 @@ class Membership:
 
     # Updates from peers and cluster.yml.
 
-    def meets(self, peer: str) -> None:
+    def register_peer(self, peer: str) -> None:
         """Register a peer that passed the handshake, if pysyncobj does not know it yet."""
         if peer not in self._replica.peers:
-            self._replica.know([peer])
+            self._replica.register_peers([peer])
             self._use()
 
     def peer_connected(self, peer: str) -> None:
         """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
-        newest = self._newest
+        newest = self._newest_configuration
         if newest.index > 0:
             self._replica.send(peer, Members(newest))
 
-    def told(self, configuration: Configuration) -> None:
+    def on_membership_notice(self, configuration: Configuration) -> None:
         """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
-        if configuration.index > self._newest.index:
-            self._told = configuration
-            self._admission.learn(configuration)
+        if configuration.index > self._newest_configuration.index:
+            self._peer_configuration = configuration
+            self._admission.record_member_directories(configuration)
             self._use()
 
-    def moved(self, member: Member, epoch: int) -> None:
+    def update_member_address(self, member: Member, epoch: int) -> None:
         """Update a member's addresses from revision `epoch` of cluster.yml."""
-        known = self._places.get(member.name)
-        self._places[member.name] = replace(
+        known = self._configured_addresses.get(member.name)
+        self._configured_addresses[member.name] = replace(
             member, http=member.http or (known.http if known else "")
         )
         self._epoch = max(self._epoch, epoch)
@@ -226,7 +228,7 @@ class Membership:
             self._append(self._written().with_learner(member))
         else:
             self._check_removal(member.name)
-            self._append(self._written().without(member.name))
+            self._append(self._written().without_member(member.name))
 
     def advance(self) -> None:
         """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
@@ -236,25 +238,25 @@ class Membership:
             return
         name = learner.name
         if name not in replica.connected:
-            directory = None if self._book is None else self._book.newcomers.get(name)
+            directory = None if self._registry is None else self._registry.newcomers.get(name)
             if directory is not None and self._why_not_now() is None:
                 self._admission.propose(name, directory)
             return
         match = raft.match_index[replica.peers[name]]
-        known = None if self._book is None else self._book.known.get(name)
+        known = None if self._registry is None else self._registry.known.get(name)
         attempt = raft.term, name, 0 if known is None else known.admission
-        current = self._round
+        current = self._catch_up_round
         is_new = current is None or (current.term, current.learner, current.admission) != attempt
         if (current and not is_new and match < current.goal) or self._why_not_now() is not None:
             return
         now, last = replica.clock(), message_filter.last_index(replica.journal)
         if current is None or is_new:
             # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
-            self._round = _Round(*attempt, replica.append(ENTRY_NO_OP), now)
+            self._catch_up_round = _CatchUpRound(*attempt, replica.append(ENTRY_NO_OP), now)
         elif now - current.since > replica.config.election_s[0] and match < last:
-            self._round = _Round(*attempt, last, now)
-        elif is_majority(self._there(), self._history[-1].voters | {name}):
-            self._round = None
+            self._catch_up_round = _CatchUpRound(*attempt, last, now)
+        elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
+            self._catch_up_round = None
             self._append(self._written().with_vote(name))
 
     # Safety checks.
@@ -263,7 +265,7 @@ class Membership:
         """Return why this leader cannot change the membership now, or None if it can."""
         replica, raft = self._replica, self._replica.raft
         log = replica.journal
-        if self._transfer.is_under_way:
+        if self._transfer.is_in_progress:
             return "the leadership is being transferred"
         commit = raft.commit_index
         if commit < log[0][1] or message_filter.term_at(log, commit) != raft.term:
@@ -301,36 +303,40 @@ class Membership:
             raise AdminRefused(
                 "conflict", f"cannot remove the leader {name}; transfer leadership first"
             )
-        if not is_majority(self._there(), voters - {name}):
-            reachable = ", ".join(sorted(voters & set(self._there()) - {name}))
+        if not is_majority(self._reachable_nodes(), voters - {name}):
+            reachable = ", ".join(sorted(voters & set(self._reachable_nodes()) - {name}))
             raise AdminRefused(
                 "conflict",
                 f"removing {name} would leave no quorum: of the {len(voters) - 1} other voters only {reachable} "
                 "can be reached. Bring another voter online first",
             )
 
-    def _there(self) -> list[str]:
+    def _reachable_nodes(self) -> list[str]:
         """Return this node and the connected peers that responded within the minimum election timeout."""
         replica = self._replica
-        heard = replica.heard_since(replica.clock() - replica.config.election_s[0])
+        heard = replica.peers_responding_since(replica.clock() - replica.config.election_s[0])
         return [replica.config.node, *(name for name in heard if name in replica.connected)]
 
     # Helpers.
 
     @property
-    def _newest(self) -> Configuration:
+    def _newest_configuration(self) -> Configuration:
         """The newest membership known from the local log or from a peer."""
         newest = self._history[-1]
-        return self._told if self._told and self._told.index > newest.index else newest
+        return (
+            self._peer_configuration
+            if self._peer_configuration and self._peer_configuration.index > newest.index
+            else newest
+        )
 
-    def _located(self, configuration: Configuration) -> tuple[Member, ...]:
-        return located(configuration, self._places, self._epoch)
+    def _resolve_addresses(self, configuration: Configuration) -> tuple[Member, ...]:
+        return resolve_member_addresses(configuration, self._configured_addresses, self._epoch)
 
     def _written(self) -> Configuration:
         """Return the current membership with up-to-date addresses and directory ids, as the basis of the next entry."""
         members = self.members
-        if self._book is not None:
-            known = self._book.known
+        if self._registry is not None:
+            known = self._registry.known
             members = tuple(
                 [
                     replace(m, directory=known[m.name].directory, admission=known[m.name].admission)
@@ -342,8 +348,8 @@ class Membership:
         return replace(self._history[-1], members=members)
 
     def _append(self, members: tuple[Member, ...]) -> None:
-        command = members_command(members, self._epoch)
-        self.appended(self._replica.append(command), command)
+        command = encode_members_entry(members, self._epoch)
+        self.on_entry_appended(self._replica.append(command), command)
 
     def _use(self) -> None:
         """Take the voters from the latest membership, and the allowed peers from every membership that may still apply."""
@@ -351,18 +357,18 @@ class Membership:
         node = replica.config.node
         replica.configuration = configuration
         replica.electorate = Electorate(node, configuration.voters)
-        members = self._located(configuration)
+        members = self._resolve_addresses(configuration)
         if members != self.members:
             self.members = members
         contacts: dict[str, Member] = {}
-        for each in (*self._history, self._newest):
-            contacts |= {member.name: member for member in self._located(each)}
-        if self._book is not None:
-            self._book.voters = configuration.voters
-            self._book.members = frozenset(contacts)
+        for each in (*self._history, self._newest_configuration):
+            contacts |= {member.name: member for member in self._resolve_addresses(each)}
+        if self._registry is not None:
+            self._registry.voters = configuration.voters
+            self._registry.members = frozenset(contacts)
         contacts.pop(node, None)
         if contacts != self.contacts:
             self.contacts = contacts
-        replica.know(contacts)
+        replica.register_peers(contacts)
         voters = {replica.peers[name] for name in replica.electorate.others}
         replica.raft.reconfigure(voters, set(replica.peers.values()) - voters)

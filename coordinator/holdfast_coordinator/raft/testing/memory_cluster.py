@@ -224,7 +224,7 @@ class Cluster:
         """Resume delivery of the delayed messages from `sender` to `receiver`."""
         self._held.discard((sender, receiver))
 
-    def on_the_way(self, sender: str, receiver: str) -> list[Any]:
+    def messages_in_flight(self, sender: str, receiver: str) -> list[Any]:
         """Return the undelivered messages from `sender` to `receiver`."""
         return [message for _, message in self._links.get((sender, receiver), ())]
 

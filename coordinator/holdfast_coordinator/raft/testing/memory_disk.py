@@ -65,14 +65,14 @@ class Step(NamedTuple):
 
 
 @dataclass(slots=True)
-class _State:
+class _FileSystemState:
     """File names and contents, either in the page cache or on durable storage."""
 
     names: dict[Path, dict[str, int]] = field(default_factory=dict)
     bytes: dict[int, bytearray] = field(default_factory=dict)
 
-    def copy(self) -> _State:
-        return _State(
+    def copy(self) -> _FileSystemState:
+        return _FileSystemState(
             {path: dict(names) for path, names in self.names.items()},
             {inode: bytearray(data) for inode, data in self.bytes.items()},
         )
@@ -109,8 +109,8 @@ class MemoryDisk:
         self.unsynced: list[Effect] = []
         """The changes that a power cut may lose, oldest first."""
         self.steps = 0
-        self._seen = _State()
-        self._safe = _State()
+        self._seen = _FileSystemState()
+        self._safe = _FileSystemState()
         self._inodes = 0
         self._locks: dict[tuple[Path, str], str] = {}
 
@@ -157,7 +157,7 @@ class MemoryDisk:
         for position, effect in enumerate(effects):
             if not isinstance(effect, Write):
                 continue
-            for torn in _torn(effect, stride):
+            for torn in _generate_torn_writes(effect, stride):
                 yield self.after_power_cut([torn])
                 yield self.after_power_cut([*effects[:position], torn, *effects[position + 1 :]])
 
@@ -206,7 +206,7 @@ class MemoryDisk:
         self.unsynced = left
 
 
-def _torn(write: Write, stride: int) -> Iterator[Write]:
+def _generate_torn_writes(write: Write, stride: int) -> Iterator[Write]:
     for at in range(stride, len(write.data), stride):
         yield write._replace(data=write.data[:at])
         yield write._replace(offset=write.offset + at, data=write.data[at:])
