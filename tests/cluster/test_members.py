@@ -70,7 +70,10 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
             await asyncio.gather(cluster.kill("n1"), cluster.kill("n2"))
             await more_than(tokens, len(tokens) + 20)
             status, said = await members(cluster, "remove", "n4")
-            assert (status, "could decide nothing" in said or "leads" in said) == (1, True), said
+            assert (status, "leave no quorum" in said or "remove the leader" in said) == (
+                1,
+                True,
+            ), said
             await remove(cluster, "n1")
             await remove(cluster, "n2")
             assert await voters(cluster) == {"n3", "n4", "n5"}

@@ -39,7 +39,6 @@ from holdfast_coordinator.raft.core.messages import (
     admission_command,
     check_command,
     decode,
-    decode_ordinary,
     encode,
     encode_members_entry,
     parse_admission,
@@ -184,47 +183,20 @@ def test_an_entry_of_the_log_may_be_as_long_as_a_payload_and_its_type() -> None:
         check_command(own(ENTRY_BYTES_MAX + 1), ENTRY_BYTES_MAX)
 
 
-def in_a_frame(message: object) -> bytes:
-    packed: bytes = msgpack.packb([0, [message]])
-    return packed
-
-
-def test_the_short_way_takes_nothing_that_the_long_way_refuses() -> None:
-    """It takes what is ordinary, and means the same; whatever else there is goes the long way."""
-    for message in TOO_MUCH:
-        assert decode_ordinary(in_a_frame(raw(message)), ENTRY_BYTES_MAX) is None, message
-    for message in AT_THE_BOUNDS:
-        found = decode_ordinary(in_a_frame(raw(message)), ENTRY_BYTES_MAX)
-        assert found is None or found == [message]
-    ordinary = [
-        Append(LAST, LAST, LAST, LAST, LAST, ()),
-        Append(5, 0, 1, 3, 0, ((3, own(ENTRY_BYTES_MAX - 1)), (3, own(0)), (5, own(0)))),
-        Ack(LAST, LAST, True, False, LAST),
-        Ack(0, 1, False, True, 0),
-    ]
-    for each in ordinary:
-        assert decode_ordinary(in_a_frame(raw(each)), ENTRY_BYTES_MAX) == [each]
-    assert decode_ordinary(in_a_frame([]), ENTRY_BYTES_MAX) is None
-    assert decode_ordinary(msgpack.packb([1, [b"x"]]), ENTRY_BYTES_MAX) is None
-    assert decode_ordinary(b"", ENTRY_BYTES_MAX) is None
-
-
 @pytest.mark.parametrize(
     "entry", [[], [1], [1, own(0), 0], [1, "text"], [True, own(0)], [1.0, own(0)], own(0), 1, {}]
 )
 def test_what_is_no_entry_is_refused(entry: object) -> None:
-    """On either way."""
     message = [0, 3, 0, 1, 0, 0, [entry]]
-    assert decode_ordinary(in_a_frame(message), ENTRY_BYTES_MAX) is None
     with pytest.raises(MessageError):
         decode(message, ENTRY_BYTES_MAX)
 
 
 @pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
-def test_no_number_goes_the_short_way_out_of_range(message: Message) -> None:
-    """As on the long one."""
+def test_no_number_is_accepted_out_of_range(message: Message) -> None:
     found = raw(message)
     for place in [place for place, value in enumerate(found) if place and type(value) is int]:
         for wrong in (-1, NUMBER_MAX, 1.0, True, None):
             changed = [*found[:place], wrong, *found[place + 1 :]]
-            assert decode_ordinary(in_a_frame(changed), ENTRY_BYTES_MAX) is None
+            with pytest.raises(MessageError):
+                decode(changed, ENTRY_BYTES_MAX)

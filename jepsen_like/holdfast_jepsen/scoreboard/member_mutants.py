@@ -70,9 +70,9 @@ def _has_caught_up(membership: Membership) -> None:
 
 RULES: Final = (
     Rule("two-changes-at-once", "a leader changes the members while the last change is not committed",
-         Membership, "_why_not_now", _without("another change is under way")),
+         Membership, "_why_not_now", _without("another membership change is in progress")),
     Rule("changes-too-soon", "a leader changes the members before an entry of its term is committed",
-         Membership, "_why_not_now", _without("the leader was elected a moment ago")),
+         Membership, "_why_not_now", _without("the new leader has not committed an entry yet")),
     Rule("newcomer-votes", "who joins votes from the first entry on", Configuration, "with_learner", _votes_at_once),
     Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "advance", _has_caught_up),
     Rule("counts-when-committed", "majorities are those of the last members that are committed",

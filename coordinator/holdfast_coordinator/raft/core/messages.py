@@ -9,7 +9,7 @@ entry i of an `Append` is at `prev_index + 1 + i`, so a message cannot describe 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -60,41 +60,35 @@ DIGEST_BYTES = 32
 """Length of a snapshot's SHA-256 digest."""
 
 
-_Number = Annotated[int, msgspec.Meta(ge=0, lt=NUMBER_MAX)]
-_Index = Annotated[int, msgspec.Meta(ge=1, lt=NUMBER_MAX)]
-
-
 # Append and Ack are created for every entry, and msgspec structs are cheaper than dataclasses.
-class Append(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown_fields=True):
+class Append(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Raft's AppendEntries request, which is also the leader's heartbeat.
 
     `stamp` is the sender's clock in microseconds, strictly increasing. The `Ack` echoes it, so that the leader knows
     the acknowledgement's age.
     """
 
-    term: _Number
-    commit_index: _Number
-    prev_index: _Index
-    prev_term: _Number
-    stamp: _Number
-    entries: Annotated[
-        tuple[tuple[_Number, bytes], ...], msgspec.Meta(max_length=ENTRIES_PER_APPEND_MAX)
-    ]
+    term: int
+    commit_index: int
+    prev_index: int
+    prev_term: int
+    stamp: int
+    entries: tuple[tuple[int, bytes], ...]
     """The term and command of each log entry."""
 
 
-class Ack(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
+class Ack(msgspec.Struct, array_like=True, tag=1, frozen=True):
     """A follower's response to an AppendEntries request.
 
     With `success`, all entries below `next_index` match and are durable. With `reset`, the leader must retry from
     `next_index`. `term` is the follower's term when it sent the response.
     """
 
-    term: _Number
-    next_index: _Index
+    term: int
+    next_index: int
     success: bool
     reset: bool
-    stamp: _Number
+    stamp: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,35 +381,6 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         case 14 | 15 | 16:
             return _decode_membership_message(kind, fields)
     raise MessageError(f"unknown message kind {kind}")
-
-
-_RAFT_HEAD = b"\x92\x00"
-"""A frame of messages begins so: an array of two, of which the first is its kind, 0 (`frames.KIND_RAFT`)."""
-_decode_ordinary = msgspec.msgpack.Decoder(tuple[int, list[Append | Ack]]).decode
-
-
-def decode_ordinary(body: bytes, entry_bytes_max: int) -> list[Append | Ack] | None:
-    """The messages of a frame that has only acknowledgements, and appends of the host's entries: nearly every frame. None: not
-    surely so, and `frames.decode_body` judges it."""
-    if body[:2] != _RAFT_HEAD:
-        return None
-    try:
-        _, messages = _decode_ordinary(body)
-    except (ValueError, RecursionError):
-        return None
-    for message in messages:
-        if isinstance(message, Ack):
-            if message.success and message.reset:
-                return None
-        else:
-            floor = message.prev_term
-            for term, command in message.entries:
-                if term < floor or command[:1] != ENTRY_OWN or len(command) > entry_bytes_max:
-                    return None
-                floor = term
-            if floor > message.term:
-                return None
-    return messages
 
 
 def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
