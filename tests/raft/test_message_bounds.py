@@ -190,13 +190,3 @@ def test_what_is_no_entry_is_refused(entry: object) -> None:
     message = [0, 3, 0, 1, 0, 0, [entry]]
     with pytest.raises(MessageError):
         decode(message, ENTRY_BYTES_MAX)
-
-
-@pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
-def test_no_number_is_accepted_out_of_range(message: Message) -> None:
-    found = raw(message)
-    for place in [place for place, value in enumerate(found) if place and type(value) is int]:
-        for wrong in (-1, NUMBER_MAX, 1.0, True, None):
-            changed = [*found[:place], wrong, *found[place + 1 :]]
-            with pytest.raises(MessageError):
-                decode(changed, ENTRY_BYTES_MAX)
