@@ -47,7 +47,7 @@ def test_init_writes_a_file_that_a_node_starts_with() -> None:
 
 def test_the_command_that_init_names_can_be_typed() -> None:
     """Whatever the file is called."""
-    (typed,) = re.findall(r"Start them: (.*)$", invoke("config", "init", "a b.yml").stdout)
+    (typed,) = re.findall(r"Start them with: (.*)$", invoke("config", "init", "a b.yml").stdout)
     assert shlex.split(typed) == ["holdfast", "up", "--config", "a b.yml"]
 
 
