@@ -46,7 +46,8 @@ def test_the_names_alone_load_no_network_library() -> None:
 
 def test_the_help_of_the_command_loads_no_network_library() -> None:
     """It is half of what a start costs, and each press of Tab is a start."""
-    assert "aiohttp" not in loaded("import holdfast.cli.app")
+    modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")
+    assert not modules & {"aiohttp", "yaml", "pysyncobj", "sqlalchemy"}
 
 
 def test_every_public_name_is_there() -> None:
