@@ -17,7 +17,6 @@ import click
 import yaml
 
 from holdfast.cli.app import command
-from holdfast_coordinator.http import openapi_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).resolve().parents[1]
 DOCS: Final = ROOT / "docs"
 OUT: Final = ROOT / "build" / "manual"
+OPENAPI: Final = ROOT / "coordinator" / "holdfast_coordinator" / "http" / "openapi.yaml"
 RELATIVE_LINK: Final = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
 HELP_COLUMNS: Final = 80
 BOUNDS: Final = {
@@ -193,7 +193,7 @@ def main() -> None:
         add_file(page)
     generated = {
         "command.md": command_reference(command, "holdfast"),
-        "http.md": HttpReference(yaml.safe_load(openapi_document())).blocks(),
+        "http.md": HttpReference(yaml.safe_load(OPENAPI.read_bytes())).blocks(),
     }
     for name, blocks in generated.items():
         with (OUT / "reference" / name).open("a", encoding="utf-8") as file:

@@ -42,11 +42,11 @@ def test_the_wheel_holds_the_product_and_nothing_that_tests_it(wheel: zipfile.Zi
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
     assert folders == {"holdfast", "holdfast_ledger", "holdfast_coordinator", "holdfast_demo"}
+    assert "holdfast_demo/sample_messages.jsonl" in names
     for read in (
         "cluster.yml",
         "http/openapi.yaml",
         "console/static/main.js",
-        "demo/sample_messages.jsonl",
     ):
         assert f"holdfast_coordinator/{read}" in names
 
