@@ -1,6 +1,5 @@
-"""What can be asked of a lock table, and what it answers: one definition for every way in.
+"""The requests and responses of the lock API, shared by all transports.
 
-A body (`bodies`) or a query string (`queries`) is checked (`fields`) and becomes an operation of the table, or a read of it
-(`operations`). An outcome becomes a response (`views`, `history_views`) or a refusal (`problems`). Rule: pure. Decoded values in,
-values or `Problem` out; no request object, no node, no clock, no socket.
+A body (`bodies`) or query string (`queries`) is validated (`fields`) and becomes a table operation or a read (`operations`). An
+outcome becomes a response (`views`, `history_views`) or an error (`problems`). The package does no I/O and reads no clock.
 """

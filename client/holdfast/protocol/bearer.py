@@ -1,21 +1,19 @@
-"""What can be a bearer token: one rule for the command that makes its digest, the client that sends it, and the node that checks
-it.
-"""
+"""Bearer token validation, shared by the command line, the client and the server."""
 
 from __future__ import annotations
 
 from typing import Final
 
 BEARER_BYTES_MAX: Final = 512
-"""Ours have 52. A node hashes nothing that is longer."""
+"""The maximum length of a bearer token in bytes. Generated tokens have 52."""
 
 
 def why_no_bearer(token: str) -> str | None:
-    """Why no node would take this token: the end of a sentence that begins with "the bearer token". None: one might."""
+    """Return why a bearer token is malformed, as a phrase to follow "the bearer token", or None."""
     if not token.strip():
         return "is empty"
     if len(token.encode("utf-8", "surrogateescape")) > BEARER_BYTES_MAX:
-        return f"is longer than {BEARER_BYTES_MAX} bytes, which is the most that a node looks at"
+        return f"is longer than {BEARER_BYTES_MAX} bytes, the maximum that a node accepts"
     if not token.isascii() or not token.isprintable():
-        return "has characters that cannot stand in a header: it is made of printable ASCII"
+        return "has characters that are invalid in an HTTP header; use printable ASCII"
     return None

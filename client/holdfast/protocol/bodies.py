@@ -1,7 +1,7 @@
-"""The bodies that callers send, as types, and their decoders.
+"""Request body types and their decoders.
 
-Rule: strict. A number in a string, a float for an integer and an unknown field end as a 400 that names the field. An optional
-field that is null counts as absent. Only types are checked here; `operations.py` checks the values.
+Invariant: strict. A number in a string, a float for an integer and an unknown field end as a 400 that names the field. An
+optional field that is null counts as absent. Only types are checked here; `operations.py` checks the values.
 """
 
 from __future__ import annotations
@@ -15,33 +15,36 @@ from holdfast.protocol.problems import bad_request
 from holdfast.reading.text_encoding import looks_like_utf16, marked_encoding
 from holdfast.table.operations import ReleaseOutcome
 
-# msgspec's messages are its own; `tests/http` fails if one of these three shapes changes.
+# These patterns parse msgspec's error messages; `tests/http` fails if their wording changes.
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?$", re.DOTALL)
 _UNKNOWN = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
 _MISSING = re.compile(r"^Object missing required field `(?P<name>.*)`$", re.DOTALL)
 
 BODY: Final = "body"
-"""The `field` of a problem with the body as a whole."""
+"""The `field` value of an error that concerns the whole request body."""
 
 
 class OpenBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for opening a session."""
     ttl_ms: int
     session: str | None = None
     owner: str | None = None
 
 
 class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """Renew and close."""
+    """The request body for renewing or closing a session."""
 
     session: str
 
 
 class AttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The part of an acquire request that makes it a `once` attempt."""
     digest: str
     recover: bool | None = None
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for acquiring a lock."""
     key: str | None = None
     keys: list[str] | None = None
     session: str | None = None
@@ -60,12 +63,14 @@ class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for releasing a lock."""
     token: int
     session: str
     outcome: ReleaseOutcome | None = None
 
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for ending a hold and storing the result of its work."""
     session: str
     token: int
     result: str
@@ -74,6 +79,7 @@ class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for storing a holder's progress."""
     session: str
     token: int
     value: str
@@ -81,6 +87,7 @@ class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for an operator's force-release of a lock."""
     key: str
     reason: str
     operator: str
@@ -88,6 +95,7 @@ class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for reopening a closed key or marking it as done."""
     key: str
     token: int
     reason: str
@@ -97,18 +105,19 @@ class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for cancelling an acquire."""
     session: str
     request_id: int | str
 
 
 class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """Name of the node whose data directory is another one from now on."""
+    """The request body for declaring that a node's data directory has been replaced."""
 
     node: str
 
 
 class AddMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A node that is to join: its name, `host:port` for the other nodes, and a URL for callers."""
+    """The request body for adding a node: its name, Raft `host:port` and client URL."""
 
     node: str
     raft: str
@@ -116,10 +125,12 @@ class AddMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class RemoveMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for removing a node from the cluster."""
     node: str
 
 
 class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for reading one lock or a page of locks."""
     key: str | None = None
     prefix: str | None = None
     limit: int | None = None
@@ -127,13 +138,14 @@ class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class TopBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for listing the most contended or longest-held locks."""
     prefix: str | None = None
     by: Literal["waiters", "held"] = "waiters"
     limit: int | None = None
 
 
 class SessionsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """`owner`: how it begins. `session_ref`, `token`: one session, by what others may know of it."""
+    """The request body for listing sessions by owner prefix, or finding one by `session_ref` or `token`."""
 
     owner: str | None = None
     session_ref: str | None = None
@@ -142,16 +154,18 @@ class SessionsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class StepDownBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for making the leader step down."""
     reason: str | None = None
     operator: str | None = None
 
 
 class ExplainBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for explaining why requests wait for a key."""
     key: str
 
 
 class LateWriteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A resource has refused a write with `fence`, since it had seen `highest`."""
+    """The request body for reporting that a resource rejected the stale token `fence`, having seen `highest`."""
 
     key: str
     fence: int
@@ -159,6 +173,7 @@ class LateWriteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ClosedReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for listing keys that are delayed, in doubt or done."""
     prefix: str | None = None
     by: Literal["delay", "in_doubt", "done"] | None = None
     limit: int | None = None
@@ -166,6 +181,7 @@ class ClosedReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class HistoryBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for reading the event history of a key."""
     key: str
     from_ms: int | None = None
     to_ms: int | None = None
@@ -177,7 +193,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Decoder(Generic[T]):
-    """One body type, from JSON and from msgpack, strictly: no number in a string, no float for an integer."""
+    """A strict JSON and msgpack decoder for one request body type, without type coercion."""
 
     __slots__ = ("_json", "_msgpack", "_optional")
 
@@ -188,13 +204,13 @@ class Decoder(Generic[T]):
         self._msgpack = msgspec.msgpack.Decoder(body).decode
 
     def decode(self, data: bytes, *, msgpack: bool) -> T:
-        """Raises `Problem` (400) that names the field."""
+        """Decode a request body, or raise a 400 `Problem` that names the invalid field."""
         decode = self._msgpack if msgpack else self._json
         try:
             try:
                 return decode(data)
             except msgspec.ValidationError:
-                # An optional field that is null is as if absent, also where its default is another value. Few send one.
+                # Treat a null optional field as absent, whatever its default. This is rare, so it is tried second.
                 without = self._without_nulls(data, msgpack=msgpack)
                 if without is None:
                     raise
@@ -206,7 +222,7 @@ class Decoder(Generic[T]):
             raise bad_request(BODY, f"not valid {kind}: {_why(data, error)}") from None
 
     def _without_nulls(self, data: bytes, *, msgpack: bool) -> bytes | None:
-        """The body without the optional fields that are null. None: there is none."""
+        """Re-encode a body without its null optional fields, or return None if it has none."""
         coder = msgspec.msgpack if msgpack else msgspec.json
         try:
             raw = coder.decode(data)
@@ -224,16 +240,16 @@ class Decoder(Generic[T]):
 
 def _why(data: bytes, error: Exception) -> str:
     if not data:
-        return "it is empty"
+        return "the body is empty"
     if marked_encoding(data) is not None:
-        return "it begins with a byte-order mark; send UTF-8 without one"
+        return "the body begins with a byte-order mark; send UTF-8 without one"
     if looks_like_utf16(data):
-        return "it is UTF-16; send UTF-8"
+        return "the body is UTF-16; send UTF-8"
     return str(error)
 
 
 def refuse_invalid(message: str) -> NoReturn:
-    """msgspec's message, turned into a problem that names the field."""
+    """Raise a 400 `Problem` for the field named in a msgspec validation message."""
     match = _PATH.match(message)
     what, path = (match["what"], match["path"] or "") if match else (message, "")
     for pattern, detail in ((_UNKNOWN, "there is no such field"), (_MISSING, "is required")):

@@ -1,4 +1,4 @@
-"""The event log as a file: JSON Lines with the records, and with hashes by which the file can be checked without the cluster.
+"""Export of the event log as JSON Lines, with hashes for offline verification.
 
     {"line":"trail", "format":1, "cluster":..., "first_revision":..., "last_revision":..., "head":HASH}
     {"line":"block", "first":1, "count":256, "before":HASH, "hash":HASH}
@@ -10,9 +10,9 @@
 
     hash = BLAKE2b-256(before || first, 8 bytes big-endian || msgpack of the list of the block's records)
 
-Rule: pure. In msgpack a record is the list of its members in the order of `RecordView`, without the revision, up to the last one
-that is present. So the line of a record determines its hashed bytes, and the check needs no second copy of the data. A file that
-continues another one continues its chain: its first `before` is the last `hash` of the other file.
+Invariant: pure. In msgpack a record is the list of its members in the order of `RecordView`, without the revision, up to the
+last one that is present. So the line of a record determines its hashed bytes, and the check needs no second copy of the data. A
+file that continues another one continues its chain: its first `before` is the last `hash` of the other file.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class TrailLine(msgspec.Struct, tag="trail", tag_field="line", frozen=True):
-    """The first line. `head`: the hash of the last full block, in hexadecimal."""
+    """The header line of an event log export. `head` is the hexadecimal hash of the last sealed block."""
 
     format: int
     cluster: str
@@ -46,6 +46,7 @@ class TrailLine(msgspec.Struct, tag="trail", tag_field="line", frozen=True):
 
 
 class BlockLine(msgspec.Struct, tag="block", tag_field="line", frozen=True):
+    """The export line that precedes the events of a sealed block and gives its hash."""
     first: int
     count: int
     before: str
@@ -53,18 +54,22 @@ class BlockLine(msgspec.Struct, tag="block", tag_field="line", frozen=True):
 
 
 class OpenLine(msgspec.Struct, tag="open", tag_field="line", frozen=True):
+    """The export line that precedes the newest events, which no hash covers yet."""
     first: int
     count: int
     before: str
 
 
 class EndLine(msgspec.Struct, tag="end", tag_field="line", frozen=True):
+    """The last line of an export, which shows that the file is not truncated."""
     records: int
 
 
 def export(event_log: EventLog, cluster: str, after: int) -> Iterator[bytes]:
-    """A block in each piece, from the block that has revision `after` + 1. It is the event log of this moment: the blocks never
-    change, so those that are dropped during the export are sent all the same."""
+    """Export the event log in one chunk per block, starting at the block that contains revision `after` + 1.
+
+    The export is a point-in-time copy: blocks that are dropped while it is being sent are still included.
+    """
     # Of the block that has the revision; the number of blocks if that lies in the one that is not full.
     first = max(0, bisect_right(event_log.blocks, after + 1, key=lambda block: block.first) - 1)
     if after + 1 >= event_log.open_first:

@@ -1,7 +1,6 @@
-"""The fields of bodies and queries, each checked in one place.
+"""Validators for the individual fields of request bodies and query strings.
 
-Rule: a wrong range, length or character is found before the request reaches the node, and ends as a 400 that names the field.
-Pure. This module knows values and their limits, and not the calls that they belong to.
+Each validator raises a 400 `Problem` that names the field, before the request reaches the node.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def key(field: str, value: str) -> str:
-    """A key, or a prefix or the place in a listing, which are made of the same stuff."""
+    """Validate and return a key, key prefix or pagination cursor."""
     if not value:
         raise bad_request(field, "is empty")
-    # A character is at most 4 bytes: what is short enough in characters need not be encoded to be known to be short enough.
+    # A character takes at most 4 bytes, so short values need no encoding.
     if len(value) * 4 > wire.KEY_BYTES_MAX and len(value.encode()) > wire.KEY_BYTES_MAX:
         raise bad_request(field, f"is longer than {wire.KEY_BYTES_MAX} bytes of UTF-8")
     if _CONTROL.search(value):
@@ -42,14 +41,17 @@ def key(field: str, value: str) -> str:
 
 
 def new_key(field: str, value: str) -> str:
-    """A key that is asked for. What was granted before there was this rule is reached as `key`."""
+    """Validate and return a key to acquire.
+
+    The rules are stricter than for reads, which must still reach keys that older versions granted.
+    """
     if (
         0 < len(value) <= KEY_CHARS_SURELY_SHORT
         and value.isascii()
         and value.isprintable()
         and value[0] != " " != value[-1]
     ):
-        return value  # like nearly every key: no other check has anything to say
+        return value  # the common case, which passes all checks below
     key(field, value)
     if (why_not := why_no_key(value)) is not None:
         raise bad_request(field, why_not)
@@ -57,43 +59,47 @@ def new_key(field: str, value: str) -> str:
 
 
 def keys(values: Sequence[str], count_max: int) -> tuple[str, ...]:
-    """The keys of one acquire: at least one, none twice."""
+    """Validate and return a non-empty list of distinct keys."""
     if not values:
         raise bad_request("keys", "is empty")
     if len(values) > count_max:
-        raise bad_request("keys", f"has more than {count_max}")
+        raise bad_request("keys", f"has more than {count_max} keys")
     seen: set[str] = set()
     for number, value in enumerate(values):
         field = f"keys[{number}]"
         new_key(field, value)
         if value in seen:
-            raise bad_request(field, "is there already")
+            raise bad_request(field, "duplicates an earlier key")
         seen.add(value)
     return tuple(values)
 
 
 def prefix(value: str | None) -> str:
-    """Empty, or absent: all."""
+    """Validate and return a key prefix. An empty or absent prefix matches all keys."""
     return key("prefix", value) if value else ""
 
 
 def session(value: str) -> str:
+    """Validate and return a session id."""
     if not _SESSION_ID.fullmatch(value):
-        raise bad_request("session", f"is not {_SESSION_RULE}")
+        raise bad_request("session", f"must be {_SESSION_RULE}")
     return value
 
 
 def ttl(value: int, limits: Limits) -> None:
+    """Check that a TTL is within the configured limits."""
     in_range("ttl_ms", value, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
 def token(value: int) -> int:
+    """Validate and return a fencing token."""
     if not 1 <= value <= wire.INTEGER_MAX:
         raise out_of_range("token", value, 1, wire.INTEGER_MAX)
     return value
 
 
 def request_id(value: int | str) -> None:
+    """Validate an integer or string request id."""
     if isinstance(value, int):
         if not 0 <= value <= wire.INTEGER_MAX:
             raise out_of_range("request_id", value, 0, wire.INTEGER_MAX)
@@ -107,7 +113,7 @@ def request_id(value: int | str) -> None:
 
 
 def text(field: str, value: str | None, bytes_max: int) -> str | None:
-    """A label for people. It is printed in terminals, so it has no control character."""
+    """Validate and return an optional label. Labels are printed in terminals, so control characters are rejected."""
     if value is None or _is_plain(value, bytes_max):
         return value
     if _CONTROL.search(value):
@@ -116,11 +122,12 @@ def text(field: str, value: str | None, bytes_max: int) -> str | None:
 
 
 def owner(value: str | None) -> str | None:
+    """Validate and return an optional owner name."""
     return text("owner", value, wire.OWNER_BYTES_MAX)
 
 
 def said(field: str, value: str, bytes_max: int) -> str:
-    """What an operator has to say for the record: not nothing."""
+    """Validate and return a label that must not be blank, such as an operator's name or reason."""
     if not value.strip():
         raise bad_request(field, "is empty")
     text(field, value, bytes_max)
@@ -128,23 +135,25 @@ def said(field: str, value: str, bytes_max: int) -> str:
 
 
 def payload(field: str, value: str, bytes_max: int) -> str:
-    """Text that is a program's own: anything, as long as it is short enough."""
+    """Check the size of application-defined text and return it."""
     if len(value) * 4 > bytes_max and len(value.encode()) > bytes_max:
         raise bad_request(field, f"is longer than {bytes_max} bytes of UTF-8")
     return value
 
 
 def in_range(field: str, value: int, low: int, high: int) -> None:
+    """Raise a 400 `Problem` unless `low <= value <= high`."""
     if not low <= value <= high:
         raise out_of_range(field, value, low, high)
 
 
 def out_of_range(field: str, value: int, low: int, high: int) -> Problem:
+    """Build the 400 `Problem` for an integer field that is out of range."""
     return bad_request(field, f"is {_shown(value)}; it must be from {low} to {high}")
 
 
 def page_limit(value: int | None, default: int, limit_max: int) -> int:
-    """How many items a page has at most: what was asked for, else the default, never more than the configuration allows."""
+    """Return the validated page size, or the default capped at `limit_max` if none was requested."""
     if value is None:
         return min(default, limit_max)
     in_range("limit", value, 1, limit_max)
@@ -152,7 +161,7 @@ def page_limit(value: int | None, default: int, limit_max: int) -> int:
 
 
 def _is_plain(text: str, bytes_max: int) -> bool:
-    """Whether it is surely short enough and has no control character, like nearly every text."""
+    """Return whether text is printable and short enough to need no further validation."""
     return len(text) * 4 <= bytes_max and text.isprintable()
 
 

@@ -1,8 +1,8 @@
-"""Reads the history of one key, in steps.
+"""Incremental search of the event log for the history of one key.
 
-Rule: a busy key may be in every block of the event log, and searching all of them takes longer than an election. So each step
-searches a few blocks, and the caller lets other work run in between. Records do not change, so the result is the same, except for
-records that are dropped meanwhile; `first_revision` of the response shows these.
+Invariant: a busy key may be in every block of the event log, and searching all of them takes longer than an election. So each
+step searches a few blocks, and the caller lets other work run in between. Records do not change, so the result is the same,
+except for records that are dropped meanwhile; `first_revision` of the response shows these.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import EventLog, Record
 
 BLOCKS_PER_STEP: Final = 4
-"""That have the key in them: some milliseconds."""
+"""Matching event log blocks decoded per search step, which takes a few milliseconds."""
 
 
 class HistorySearch:
-    """`found`: the records that were asked for, up to the limit. `following`: the revision after which to continue; None: that
-    was all."""
+    """An incremental search for one page of a key's events.
+
+    `found` holds the events. `following` is the revision to continue after, or None on the last page.
+    """
 
     def __init__(self, read: ReadHistory) -> None:
         self._read = read
@@ -28,7 +30,7 @@ class HistorySearch:
         self.following: int | None = None
 
     def step(self, event_log: EventLog) -> bool:
-        """Look on. True: it is over."""
+        """Search the next few blocks and return whether the page is complete."""
         read, found = self._read, self.found
         records, self._after = event_log.some_of_key(read.key, self._after, BLOCKS_PER_STEP)
         for record in records:

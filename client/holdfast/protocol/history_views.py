@@ -1,6 +1,7 @@
-"""The event log in responses: history, explain, and the events of a stream.
+"""Response types based on the event log: history, explain and event streams.
 
-Rule: pure. A record has the same form everywhere; fields that do not apply to its kind are absent. `openapi.yaml` describes it.
+Invariant: pure. A record has the same form everywhere; fields that do not apply to its kind are absent. `openapi.yaml`
+describes it.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 
 class RecordView(msgspec.Struct, omit_defaults=True, frozen=True):
+    """A lock event in an API response."""
     revision: int
     kind: str
     cluster_ms: int
@@ -44,7 +46,7 @@ class RecordView(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class LateWriteView(msgspec.Struct, frozen=True):
-    """A write to `key` with `fence` that a resource refused, since it had seen `highest`."""
+    """A reported write that a resource rejected because its token `fence` was below `highest`."""
 
     key: str
     fence: int
@@ -53,7 +55,7 @@ class LateWriteView(msgspec.Struct, frozen=True):
 
 
 class HistoryPage(msgspec.Struct, frozen=True):
-    """`first_revision`: the oldest record that is kept of any key; earlier ones have been dropped."""
+    """One page of a key's event history. Events before `first_revision` have been dropped for all keys."""
 
     key: str
     records: list[RecordView]
@@ -66,7 +68,7 @@ class HistoryPage(msgspec.Struct, frozen=True):
 
 
 class BlockerView(msgspec.Struct, frozen=True):
-    """A hold that must end before a waiter is granted, and the key on which it stands in the way."""
+    """A hold that blocks a waiter, and the key on which they conflict."""
 
     key: str
     token: int
@@ -76,18 +78,19 @@ class BlockerView(msgspec.Struct, frozen=True):
 
 
 class ExplainedWaiter(QueuedView, frozen=True):
+    """A waiter in an explain response, with the holds that block it."""
     waits_for: list[BlockerView]
 
 
 class DurationsView(msgspec.Struct, frozen=True):
-    """The median (the lower one) and the longest, in milliseconds."""
+    """The lower median and the maximum of a set of durations, in milliseconds."""
 
     p50: int
     max: int
 
 
 class GrantFigures(msgspec.Struct, frozen=True):
-    """Over the records of the key in the event log. Null: there are none."""
+    """Wait and hold time statistics of a key's recent grants. Durations are null if there are no samples."""
 
     count: int
     waited_ms: DurationsView | None
@@ -96,7 +99,7 @@ class GrantFigures(msgspec.Struct, frozen=True):
 
 
 class ExplanationView(msgspec.Struct, frozen=True):
-    """A lock as it is read anywhere, and why its waiters wait."""
+    """The response to an explain request: the state of a lock and the holds that block each waiter."""
 
     key: str
     holders: list[HolderView]
@@ -116,7 +119,7 @@ class ExplanationView(msgspec.Struct, frozen=True):
 
 
 class AtEvent(msgspec.Struct, frozen=True):
-    """What a stream begins with: events after `revision` follow; `first_revision` is the oldest that could be asked for."""
+    """The first message of an event stream: events after `revision` follow, and `first_revision` is the oldest retained."""
 
     revision: int
     first_revision: int
@@ -124,7 +127,7 @@ class AtEvent(msgspec.Struct, frozen=True):
 
 
 class GoneEvent(msgspec.Struct, frozen=True):
-    """What a stream ends with, if this node ends it."""
+    """The last message of an event stream that the server ends, with the reason."""
 
     reason: str
     detail: str
@@ -132,7 +135,7 @@ class GoneEvent(msgspec.Struct, frozen=True):
 
 
 def record_view(record: Record, keys: Sequence[str] | None = None) -> RecordView:
-    """`keys`: those to show, if not all."""
+    """Convert an event to its response form, showing only `keys` if given."""
     return RecordView(
         record.revision,
         record.kind,
@@ -147,6 +150,7 @@ def record_view(record: Record, keys: Sequence[str] | None = None) -> RecordView
 def explanation_view(
     explanation: Explanation, session_ref: Callable[[str], str], waiters_shown_max: int
 ) -> ExplanationView:
+    """Convert the lock table's explanation of a key to a response that hides session ids."""
     lock = lock_state(explanation.lock, session_ref, waiters_shown_max)
     # The machine explains the head of the queue; its bound may be smaller than ours.
     explained = zip(lock.waiters, explanation.blockers, strict=False)

@@ -1,7 +1,7 @@
-"""The requests of callers, and how each body becomes an operation of the lock table, or a read of it.
+"""Conversion of request bodies to validated lock table operations and reads.
 
-Rule: every wrong range, length and combination is found here, before the request reaches the node, and ends as a 400 that names
-the field. Pure: decoded bodies in, operations or `Problem` out; no request object, no node, no clock.
+Invariant: every wrong range, length and combination is found here, before the request reaches the node, and ends as a 400 that
+names the field. Pure: decoded bodies in, operations or `Problem` out; no request object, no node, no clock.
 """
 
 from __future__ import annotations
@@ -44,11 +44,13 @@ LIST_LIMIT_DEFAULT: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class ReadOne:
+    """A validated request for the state of one key."""
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPage:
+    """A validated request for a page of the locks under a prefix."""
     prefix: str
     after: str | None
     limit: int
@@ -56,6 +58,7 @@ class ReadPage:
 
 @dataclass(frozen=True, slots=True)
 class ReadClosed:
+    """A validated request for a page of delayed, in-doubt or done keys."""
     prefix: str
     by: ClosedBy | None
     after: str | None
@@ -64,6 +67,7 @@ class ReadClosed:
 
 @dataclass(frozen=True, slots=True)
 class ReadTop:
+    """A validated request for the most contended or longest-held locks."""
     prefix: str
     by: By
     limit: int
@@ -71,7 +75,7 @@ class ReadTop:
 
 @dataclass(frozen=True, slots=True)
 class ReadSessions:
-    """One session if `session_ref` or `token` is set; else those whose owner begins with `owner`."""
+    """A validated request for one session by `session_ref` or `token`, or else for sessions by `owner` prefix."""
 
     owner: str
     session_ref: str | None
@@ -81,7 +85,7 @@ class ReadSessions:
 
 @dataclass(frozen=True, slots=True)
 class ReadHistory:
-    """`from_ms`, `to_ms`: Unix milliseconds of display times, both inclusive. `after`: a revision."""
+    """A validated request for a key's events after revision `after`, within an inclusive range of Unix milliseconds."""
 
     key: str
     from_ms: int | None
@@ -96,17 +100,19 @@ class ReadHistory:
 def open_session(
     body: bodies.OpenBody, new_session: Callable[[], str], limits: Limits
 ) -> OpenSession:
-    """`new_session` makes the id if the caller brings none."""
+    """Build a validated `OpenSession`, calling `new_session` for an id if the body has none."""
     session = new_session() if body.session is None else fields.session(body.session)
     fields.ttl(body.ttl_ms, limits)
     return OpenSession(session, body.ttl_ms, fields.owner(body.owner))
 
 
 def renew_session(body: bodies.SessionBody) -> RenewSession:
+    """Build a validated `RenewSession` from a request body."""
     return RenewSession(fields.session(body.session))
 
 
 def close_session(body: bodies.SessionBody) -> CloseSession:
+    """Build a validated `CloseSession` from a request body."""
     return CloseSession(fields.session(body.session))
 
 
@@ -114,10 +120,10 @@ def close_session(body: bodies.SessionBody) -> CloseSession:
 
 
 def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Limits) -> Acquire:
-    """`new_session` makes the id of the implicit session, if the caller brings none."""
+    """Build a validated `Acquire`, calling `new_session` for an implicit session's id if the body has none."""
     keys = _keys(body, limits.keys_per_acquire_max)
     if body.session is None and body.ttl_ms is None:
-        raise bad_request("session", "is required, or ttl_ms for a session of this lock alone")
+        raise bad_request("session", "is required unless ttl_ms is given")
     session = new_session() if body.session is None else fields.session(body.session)
     if body.ttl_ms is not None:
         fields.ttl(body.ttl_ms, limits)
@@ -151,10 +157,10 @@ def _keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
     key, keys = body.key, body.keys
     if keys is None:
         if key is None:
-            raise bad_request("key", "is required, or keys for several")
+            raise bad_request("key", "is required unless keys is given")
         return (fields.new_key("key", key),)
     if key is not None:
-        raise bad_request("keys", "does not go with key: give one of them")
+        raise bad_request("keys", "cannot be combined with key; give only one")
     return fields.keys(keys, count_max)
 
 
@@ -170,17 +176,17 @@ def _terms(body: bodies.AcquireBody) -> Terms:
     if body.limit is not None:
         if body.mode == "exclusive":
             raise bad_request(
-                "limit", "goes with mode shared only; an exclusive hold is the only one"
+                "limit", "requires mode=shared"
             )
         fields.in_range("limit", body.limit, 1, wire.LIMIT_MAX)
     if body.on_unclean == "delay":
         if body.delay_ms is None:
-            raise bad_request("delay_ms", "is required with on_unclean delay")
+            raise bad_request("delay_ms", "is required with on_unclean=delay")
         fields.in_range("delay_ms", body.delay_ms, 1, wire.DELAY_MS_MAX)
     elif body.delay_ms is not None:
-        raise bad_request("delay_ms", "goes with on_unclean delay only")
+        raise bad_request("delay_ms", "requires on_unclean=delay")
     if body.on_unclean != "grant" and body.mode == "shared":
-        detail = "goes with mode exclusive only; shared holds leave nothing half done"
+        detail = "requires mode=exclusive"
         raise bad_request("on_unclean", detail)
     return Terms(body.mode, body.limit, body.on_unclean, body.delay_ms or 0, body.require_clean)
 
@@ -188,7 +194,7 @@ def _terms(body: bodies.AcquireBody) -> Terms:
 def _check_request_id(body: bodies.AcquireBody) -> None:
     if body.request_id is not None:
         if body.session is None:
-            raise bad_request("request_id", "needs session: it names a request within one")
+            raise bad_request("request_id", "requires session, because request ids are per session")
         fields.request_id(body.request_id)
     if body.settled is not None:
         if body.session is None:
@@ -198,6 +204,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
 
 
 def release(body: bodies.ReleaseBody) -> Release:
+    """Build a validated `Release` from a request body."""
     session, token = fields.session(body.session), fields.token(body.token)
     if body.outcome is None:
         return Release(session, token)
@@ -205,6 +212,7 @@ def release(body: bodies.ReleaseBody) -> Release:
 
 
 def complete(body: bodies.CompleteBody) -> Complete:
+    """Build a validated `Complete` from a request body."""
     _check_done_record(body.result, body.retain_ms)
     session, token = fields.session(body.session), fields.token(body.token)
     if body.keys is None:
@@ -219,6 +227,7 @@ def _check_done_record(result: str, retain_ms: int) -> None:
 
 
 def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
+    """Build a validated `Checkpoint` from a request body."""
     value = fields.payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
     if body.number is not None:
         fields.in_range("number", body.number, 1, wire.INTEGER_MAX)
@@ -226,15 +235,16 @@ def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
 
 
 def cancel(body: bodies.CancelBody) -> Cancel:
+    """Build a validated `Cancel` from a request body."""
     fields.request_id(body.request_id)
     return Cancel(fields.session(body.session), body.request_id)
 
 
 def late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
-    """The report of a resource, checked."""
+    """Validate and return a resource's report of a write with a stale fencing token."""
     fields.key("key", body.key)
     fields.in_range("highest", body.highest, 2, wire.INTEGER_MAX)
-    fields.in_range("fence", body.fence, 1, body.highest - 1)  # others are not late
+    fields.in_range("fence", body.fence, 1, body.highest - 1)  # only a lower token is stale
     return body
 
 
@@ -242,11 +252,13 @@ def late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
 
 
 def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
+    """Build a validated `ForceRelease` from a request body."""
     token = None if body.token is None else fields.token(body.token)
     return ForceRelease(fields.key("key", body.key), token, *_said(body.reason, body.operator))
 
 
 def resolve(body: bodies.ResolveBody) -> Resolve:
+    """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
     key, token = fields.key("key", body.key), fields.token(body.token)
     reason, operator = _said(body.reason, body.operator)
     if body.result is None:
@@ -269,10 +281,11 @@ def _said(reason: str, operator: str) -> tuple[str, str]:
 
 
 def read(body: bodies.ReadBody, limit_max: int) -> ReadOne | ReadPage:
+    """Validate a request for one lock or a page of locks."""
     if body.key is not None:
         for name in ("prefix", "limit", "after"):
             if getattr(body, name) is not None:
-                raise bad_request(name, "does not go with key")
+                raise bad_request(name, "cannot be combined with key")
         return ReadOne(fields.key("key", body.key))
     prefix = fields.prefix(body.prefix)
     after = None if body.after is None else fields.key("after", body.after)
@@ -280,21 +293,24 @@ def read(body: bodies.ReadBody, limit_max: int) -> ReadOne | ReadPage:
 
 
 def read_closed(body: bodies.ClosedReadBody, limit_max: int) -> ReadClosed:
+    """Validate a request for a page of closed keys."""
     after = None if body.after is None else fields.key("after", body.after)
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
     return ReadClosed(fields.prefix(body.prefix), body.by, after, limit)
 
 
 def read_top(body: bodies.TopBody, limit_max: int) -> ReadTop:
+    """Validate a request for the most contended or longest-held locks."""
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
     return ReadTop(fields.prefix(body.prefix), body.by, limit)
 
 
 def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
+    """Validate a request for one session or a list of sessions."""
     named = [name for name in ("session_ref", "token") if getattr(body, name) is not None]
     for name in ("owner", "limit", "token"):
         if named and name != named[0] and getattr(body, name) is not None:
-            raise bad_request(name, f"does not go with {named[0]}")
+            raise bad_request(name, f"cannot be combined with {named[0]}")
     if body.session_ref is not None:
         fields.text("session_ref", body.session_ref, wire.OWNER_BYTES_MAX)
     if body.token is not None:
@@ -305,7 +321,7 @@ def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
 
 
 def step_down(body: bodies.StepDownBody) -> dict[str, str]:
-    """What the operator says for the record, as far as anything is said."""
+    """Validate a step-down request and return its reason and operator, where given."""
     bounds = {"reason": wire.REASON_BYTES_MAX, "operator": wire.OPERATOR_BYTES_MAX}
     told = {name: getattr(body, name) for name in bounds}
     return {
@@ -316,17 +332,18 @@ def step_down(body: bodies.StepDownBody) -> dict[str, str]:
 
 
 def explain(body: bodies.ExplainBody) -> str:
-    """The key."""
+    """Validate an explain request and return its key."""
     return fields.key("key", body.key)
 
 
 def read_history(body: bodies.HistoryBody, limit_max: int) -> ReadHistory:
+    """Validate a request for the event history of a key."""
     key = fields.key("key", body.key)
     for name in ("from_ms", "to_ms", "after"):
         value = getattr(body, name)
         if value is not None:
             fields.in_range(name, value, 0, wire.INTEGER_MAX)
     if body.from_ms is not None and body.to_ms is not None and body.to_ms < body.from_ms:
-        raise bad_request("to_ms", "is before from_ms")
+        raise bad_request("to_ms", "must not be before from_ms")
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
     return ReadHistory(key, body.from_ms, body.to_ms, body.after or 0, limit)

@@ -1,8 +1,8 @@
-"""Every response that is not a success, as `application/problem+json` (RFC 9457).
+"""Error responses in the `application/problem+json` format (RFC 9457).
 
-Rule: one way to refuse. A handler raises `Problem`, and any other error is converted to one before it leaves the process. `code`
-is for programs, `field` names the field to correct, `detail` is a sentence for people. Always JSON, also for callers that use
-msgpack, because proxies and people have to read it. This module knows the table's `Refused`, and no route.
+Invariant: one way to refuse. A handler raises `Problem`, and any other error is converted to one before it leaves the process.
+`code` is for programs, `field` names the field to correct, `detail` is a sentence for people. Always JSON, also for callers
+that use msgpack, because proxies and people have to read it. This module knows the table's `Refused`, and no route.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 RETRY_AFTER_MS: Final = {
     # About half an election at the default timing: the next attempt usually finds the new leader.
     Code.NO_LEADER: 300,
-    # Of what the HTTP layer refuses; a node that has too much to do says itself when (`admission`).
+    # For refusals by the HTTP layer. A node's admission control supplies its own delay.
     Code.OVERLOADED: 100,
 }
 
 FIELD_CHARS_MAX: Final = 200
-"""An unknown field's name is the caller's own text; an answer does not repeat a body's worth of it."""
+"""The maximum length of a field name echoed in an error, since the caller controls the names of unknown fields."""
 
 DETAIL_CHARS_MAX: Final = 500
 
@@ -51,27 +51,27 @@ _TITLES: Final = {
     Code.HELD: "The lock is held",
     Code.WAIT_TIMEOUT: "The wait timed out",
     Code.NOT_HELD: "Not held",
-    Code.DEADLOCK: "Waiting would never end",
-    Code.CLOSED: "Closed for a while",
+    Code.DEADLOCK: "Waiting would deadlock",
+    Code.CLOSED: "The key is temporarily closed",
     Code.IN_DOUBT: "In doubt until an operator resolves it",
     Code.ALREADY_DONE: "The work was completed",
     Code.PAYLOAD_MISMATCH: "The key was used with different arguments",
     Code.NO_LONGER_KEPT: "Dropped from the event log",
-    Code.CONFLICT: "The same name was used for another request",
+    Code.CONFLICT: "The request conflicts with an earlier one",
     Code.SESSION_EXPIRED: "The session has ended",
     Code.TOO_LARGE: "The request is too large",
     Code.UPGRADE_REQUIRED: "Another protocol is needed",
     Code.UNSUPPORTED_MEDIA_TYPE: "The media type is not supported",
     Code.LIMIT_REACHED: "A limit is reached",
-    Code.INTERNAL: "A fault of the server",
+    Code.INTERNAL: "Internal server error",
     Code.NO_LEADER: "There is no leader at the moment",
-    Code.OVERLOADED: "Too much at once",
+    Code.OVERLOADED: "The node is overloaded",
     Code.UNKNOWN_OUTCOME: "The outcome is unknown",
 }
 
 
 class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
-    """What goes over the wire. A member that does not apply is absent, never null."""
+    """The JSON body of an error response. Fields that do not apply are omitted, never null."""
 
     type: str
     title: str
@@ -91,7 +91,7 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class Problem(Exception):
-    """A refusal on its way to the caller."""
+    """An error that is sent to the API caller as a problem response."""
 
     def __init__(
         self,
@@ -127,9 +127,11 @@ class Problem(Exception):
 
     @property
     def status(self) -> int:
+        """The HTTP status for this error's code."""
         return wire.HTTP_STATUS[self.code]
 
     def body(self) -> ProblemBody:
+        """Build the response body of this error, truncating overlong text."""
         code = self.code
         return ProblemBody(
             type=f"urn:holdfast:problem:{code}",
@@ -151,14 +153,15 @@ class Problem(Exception):
 
 
 def bad_request(field: str, detail: str) -> Problem:
+    """Build the 400 error for an invalid request field."""
     return Problem(Code.BAD_REQUEST, f"{field}: {detail}", field=field)
 
 
 def of_refusal(refused: Refused, session_ref: Callable[[str], str]) -> Problem:
-    """The machine's or the node's refusal. Holders, and the tasks of a circle, are shown without their sessions' ids."""
+    """Convert a lock table refusal to an API error that hides session ids."""
     code = Code(refused.code)
     held = code is Code.HELD
-    # Below format level 3 the table names all of them.
+    # Below format level 3, the table does not truncate the list of holders.
     told = refused.holders[:HOLDERS_TOLD_MAX]
     count = len(refused.holders) + refused.more_holders
     return Problem(

@@ -1,4 +1,4 @@
-"""Query strings, read as strictly as bodies: no unknown name, none twice. Pure: text in, values or `Problem` (400) out."""
+"""Strict parsing of query strings. Unknown, repeated and invalid parameters raise a 400 `Problem`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 Consistency = Literal["linearizable", "local"]
 
 QUERY_FIELDS_MAX: Final = 8
-"""No call takes more than six."""
+"""The maximum number of query parameters. No route takes more than six."""
 
 NONE: Final[frozenset[str]] = frozenset()
 CONSISTENCY: Final = frozenset({"consistency"})
@@ -35,7 +35,7 @@ _DIGITS = re.compile(r"[0-9]{1,16}")
 
 
 def parse(raw: str, allowed: frozenset[str]) -> dict[str, str]:
-    """The query string as a mapping. Raises `Problem` for an unknown or repeated name, and for bytes that are not UTF-8."""
+    """Parse a query string, raising `Problem` for unknown or repeated names and for invalid UTF-8."""
     if not raw:
         return {}
     try:
@@ -57,22 +57,25 @@ def parse(raw: str, allowed: frozenset[str]) -> dict[str, str]:
 
 
 def consistency(values: dict[str, str]) -> Consistency:
+    """Return the requested read consistency, which defaults to linearizable."""
     value = values.get("consistency", "linearizable")
     if value == "local":
         return "local"
     if value == "linearizable":
         return "linearizable"
-    raise bad_request("consistency", "is linearizable (the default) or local")
+    raise bad_request("consistency", "must be linearizable (the default) or local")
 
 
 def wants_state_hash(values: dict[str, str]) -> bool:
+    """Return whether the query asks for the hash of the node's state."""
     value = values.get("state_hash", "false")
     if value not in ("true", "false"):
-        raise bad_request("state_hash", "is true or false (the default)")
+        raise bad_request("state_hash", "must be true or false (the default)")
     return value == "true"
 
 
 def integer(values: dict[str, str], name: str) -> int | None:
+    """Return a non-negative integer query parameter, or None if it is absent."""
     value = values.get(name)
     return None if value is None else _integer(name, value)
 
@@ -84,28 +87,31 @@ def _integer(name: str, value: str) -> int:
 
 
 def required(values: dict[str, str], name: str) -> str:
+    """Return a query parameter, or raise `Problem` if it is absent."""
     if name not in values:
         raise bad_request(name, "is required")
     return values[name]
 
 
 def locks(values: dict[str, str]) -> bodies.ReadBody:
+    """Convert the query of a lock listing to the equivalent request body."""
     return bodies.ReadBody(
         values.get("key"), values.get("prefix"), integer(values, "limit"), values.get("after")
     )
 
 
 def check(values: dict[str, str]) -> tuple[str, int]:
-    """Key and token of `GET /v1/locks/check`."""
+    """Return the validated key and token of `GET /v1/locks/check`."""
     key = required(values, "key")
     token = _integer("token", required(values, "token"))
     return fields.key("key", key), fields.token(token)
 
 
 def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
+    """Convert the query of a closed-key listing to the equivalent request body."""
     by = values.get("by")
     if by not in (None, "delay", "in_doubt", "done"):
-        raise bad_request("by", "is delay, in_doubt or done")
+        raise bad_request("by", "must be delay, in_doubt or done")
     return bodies.ClosedReadBody(
         values.get("prefix"),
         cast("ClosedBy | None", by),
@@ -115,6 +121,7 @@ def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
 
 
 def history(values: dict[str, str]) -> bodies.HistoryBody:
+    """Convert the query of a history request to the equivalent request body."""
     return bodies.HistoryBody(
         required(values, "key"),
         integer(values, "from_ms"),
@@ -125,7 +132,7 @@ def history(values: dict[str, str]) -> bodies.HistoryBody:
 
 
 def revision(values: dict[str, str]) -> int | None:
-    """`after`: a revision."""
+    """Return the event log revision in the `after` parameter, or None if it is absent."""
     after = integer(values, "after")
     if after is not None:
         fields.in_range("after", after, 0, wire.INTEGER_MAX)
@@ -133,7 +140,7 @@ def revision(values: dict[str, str]) -> int | None:
 
 
 def last_event_id(header: str | None) -> int | None:
-    """What a reader sends that comes back: it is later than the `after` of its URL."""
+    """Return the revision in a reconnecting client's `Last-Event-ID` header, which supersedes `after`, or None."""
     if header is None or not header:
         return None
     after = _integer(LAST_EVENT_ID, header)

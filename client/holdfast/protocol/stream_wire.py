@@ -1,6 +1,6 @@
-"""The numbers of the stream (`GET /v1/stream`) that client and coordinator share. docs/reference/stream.md describes the protocol.
+"""Message types and limits of the WebSocket stream (`GET /v1/stream`), shared by client and server.
 
-Rule: constants only, as in `wire.py`. An operation and the response that grants it have the same number.
+A request and its success response have the same type number. docs/reference/stream.md describes the protocol.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ STREAM_PATH: Final = f"{wire.API_PREFIX}/stream"
 STREAM_VERSION: Final = 1
 
 HELLO: Final = 0
-"""The first thing that a node says."""
+"""The type of the first message that a node sends on a stream."""
 OPEN: Final = 1
 RENEW: Final = 2
 CLOSE: Final = 3
@@ -23,40 +23,40 @@ CANCEL: Final = 6
 COMPLETE: Final = 7
 CHECKPOINT: Final = 8
 REFUSED: Final = 9
-"""Any operation that did not succeed, or whose outcome is unknown: the status and the problem of the plain call."""
+"""The response type for an operation that failed or has an unknown outcome, with the HTTP status and problem."""
 ENDED: Final = 10
-"""Pushed: a session of this connection has ended, and everything that it held."""
+"""The type of the notification that a session of this connection has ended, with all its holds."""
 FORCED: Final = 11
-"""Pushed: an operator ended holds of a session of this connection."""
+"""The type of the notification that an operator force-released holds of a session of this connection."""
 
 WATCH: Final = 12
-"""Follow what happens; the answer says from where on."""
+"""The request type that subscribes to lock events. The response gives the starting revision."""
 EVENTS: Final = 13
-"""From the node: what happened. From the client: room for so many more."""
+"""The message type that carries lock events from the node, or flow-control credit from the client."""
 UNWATCH: Final = 14
-"""No more of it."""
+"""The request type that cancels a subscription to lock events."""
 
 LEADER: Final = 15
-"""Pushed: another node leads; its name, and where callers find it."""
+"""The type of the notification that gives the name and URL of a new leader."""
 
 MEMBERS: Final = 16
-"""Pushed: nodes were added, removed or moved; where callers find each node."""
+"""The type of the notification that gives the URLs of all nodes after a membership change."""
 
 EVENTS_WINDOW_MAX: Final = 1_024
-"""Events of one watch that may be under way. Later events stay in the event log, and are read when there is room."""
+"""The maximum number of in-flight events per watch. Later events wait in the event log."""
 WATCHES_MAX: Final = 16
-"""Watches of one connection."""
+"""The maximum number of watches per connection."""
 
 WINDOW: Final = 16_384
-"""Operations of one connection that may be unanswered, waiting acquires included. What is beyond it is refused as `overloaded`."""
+"""The maximum number of pending operations per connection, including waiting acquires. Further ones get `overloaded`."""
 FRAME_OPERATIONS_MAX: Final = 512
-"""Of one frame, so that a node handles one in a few milliseconds."""
+"""The maximum number of operations per frame, so that a node handles a frame in a few milliseconds."""
 FRAME_BYTES_MAX: Final = 256 * 1024
-"""Of one frame to a node; the largest operation (64 keys of 512 bytes) is an eighth of it."""
+"""The maximum size of a frame sent to a node: eight times the largest operation (64 keys of 512 bytes)."""
 
 CLOSE_GOING_AWAY: Final = 1001
-"""WebSocket: the node stops; use another one."""
+"""The WebSocket close code of a node that is shutting down; connect to another node."""
 CLOSE_PROTOCOL: Final = 1002
-"""WebSocket: a frame could not be read."""
+"""The WebSocket close code for a malformed frame."""
 CLOSE_TOO_BIG: Final = 1009
-"""WebSocket: a frame was larger than `FRAME_BYTES_MAX` or had more operations than `FRAME_OPERATIONS_MAX`."""
+"""The WebSocket close code for a frame that exceeds `FRAME_BYTES_MAX` or `FRAME_OPERATIONS_MAX`."""

@@ -1,9 +1,9 @@
-"""The replicated lock table: pure and total. `Machine.apply(entry)` returns outcomes; `codec` converts entries to bytes.
+"""The lock table: a deterministic state machine that turns log entries into outcomes.
 
-Read `machine.py` first (the order within an entry), then `table.py` (how a waiter is granted), `rules.py` (sessions, acquire,
-release), `holder_rules.py` (checkpoint, complete), `lease_rules.py` (another lease or holder), `operator_rules.py` (force,
-resolve) and `repeats.py` (repeated requests). `blocking.py` finds deadlocks, `event_log.py` is the event log, `incarnations.py` is
-what a restore does. `operations.py` and `outcomes.py` are the vocabulary. Nothing here knows a clock, a socket or a disk.
+Start with `machine.py` (the order of work within an entry), then `table.py` (granting a waiter), `rules.py` (sessions, acquire,
+release), `holder_rules.py` (checkpoint, complete), `lease_rules.py` (changing a lease or holder), `operator_rules.py` (force,
+resolve) and `repeats.py` (retried requests). `operations.py` and `outcomes.py` define inputs and outputs, and `codec.py`
+encodes them. Nothing in this package uses a clock, a socket or a disk.
 """
 
 from holdfast.table.codec import (

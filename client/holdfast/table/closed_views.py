@@ -1,4 +1,4 @@
-"""A closed key as others may see it: in a refusal, and in a list. Lookups only."""
+"""Read-only views of closed keys (delayed, in doubt or done), for refusals and listings."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from holdfast.table.state import State
 
 
 def closed_view(state: State, closure: Closure) -> ClosedView:
+    """Return a read-only view of a closed key, with the time left until it reopens."""
     remaining_ms = None
     if closure.deadline_ms is not None:
         remaining_ms = max(0, closure.deadline_ms - state.cluster_time_ms)
@@ -17,6 +18,9 @@ def closed_view(state: State, closure: Closure) -> ClosedView:
 
 
 def unclean_view(state: State, key: str) -> ClosedView:
-    """A key that is open, for those who do not mind how its last hold ended. The caller has seen that it ended uncleanly."""
+    """Return the in-doubt view with which a `require_clean` request is refused.
+
+    The key is not actually closed. The caller has checked that its last hold ended uncleanly.
+    """
     previous = state.history.previous[key]
     return ClosedView(key, "in_doubt", previous.token, previous.ended, None)

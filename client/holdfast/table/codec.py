@@ -1,9 +1,9 @@
-"""Entries and operations as bytes (msgpack), versioned.
+"""Versioned msgpack encoding of log entries and operations.
 
-Rule: decoding is total. The log and other nodes may pass in any bytes. An operation that cannot be read becomes `Malformed`,
-which the machine refuses at its origin. An entry that cannot be read becomes an empty one, which changes nothing, on all replicas
-alike. Types and ranges of integers are those of the structs in `operations.py`; all other limits are in `validation.py`. Encoding
-is total too: text that UTF-8 cannot encode is passed on unchanged, and the machine refuses it.
+Invariant: decoding is total. The log and other nodes may pass in any bytes. An operation that cannot be read becomes
+`Malformed`, which the machine refuses at its origin. An entry that cannot be read becomes an empty one, which changes nothing,
+on all replicas alike. Types and ranges of integers are those of the structs in `operations.py`; all other limits are in
+`validation.py`. Encoding is total too: text that UTF-8 cannot encode is passed on unchanged, and the machine refuses it.
 
 Layout: an entry is `[level, term, elapsed_ms, [[node, boot, sequence, operation], ...], wall_ms]`; an operation is
 `[tag, field, ...]`. The level is the format level at which the entry was written (`levels.py`); a version that does not know this
@@ -40,11 +40,11 @@ from holdfast.table.packing import Unreadable, pack, unpack
 EMPTY_ENTRY: Final = Entry(term=0, elapsed_ms=0, operations=())
 
 Encoded = msgspec.Raw
-"""The bytes of one operation, in the order in which it travels."""
+"""A msgpack-encoded operation."""
 
 
 Addressed = tuple[str, int, int, Encoded]
-"""Node, boot and sequence, and the operation."""
+"""An encoded operation with its origin: node name, boot number, sequence number, bytes."""
 
 T = TypeVar("T")
 
@@ -65,17 +65,17 @@ _decode_operation: Final[Callable[[Encoded | bytes], Operation]] = msgspec.msgpa
 
 
 _origin: Final[Callable[[tuple[str, int, int]], Origin]] = partial(tuple.__new__, Origin)
-"""Makes an `Origin` without a call in Python: one is made for each operation, on each node."""
+"""An `Origin` constructor that avoids a Python-level call, since every node builds one per operation."""
 
 _UNREADABLE: Final = (ValueError, RecursionError)
-"""What msgspec raises of bytes that are not what was expected; wrong UTF-8 among it."""
+"""The exceptions that msgspec raises for invalid input, including invalid UTF-8."""
 
 
 # --- operations -------------------------------------------------------------------------------------------------------
 
 
 def encode_operation(operation: Operation) -> Encoded:
-    """The bytes of an operation; plain terms take none."""
+    """Encode an operation as msgpack, omitting default lock terms."""
     fields: Operation | tuple[Any, ...] = operation
     if type(operation) is Acquire and (terms := operation.terms).attempt is None:
         fields = (
@@ -101,7 +101,7 @@ _ACQUIRE: Final = Acquire.__struct_config__.tag
 
 
 def decode_operation(encoded: Encoded | bytes) -> Operation:
-    """The operation that `encode_operation` made; `Malformed` for anything else."""
+    """Decode an operation, returning `Malformed` for invalid bytes."""
     try:
         return _decode_operation(encoded)
     except _UNREADABLE:
@@ -109,7 +109,7 @@ def decode_operation(encoded: Encoded | bytes) -> Operation:
 
 
 def readable(encoded: Encoded) -> Encoded:
-    """These bytes if they are an operation, else the refusal of them: what a leader appends can be read by all."""
+    """Return an encoded operation that every replica can decode, replacing invalid bytes with `Malformed`."""
     try:
         _decode_operation(encoded)
     except _UNREADABLE:
@@ -139,7 +139,7 @@ def encode_terms(terms: Terms) -> list[Any]:
 
 
 def decode_terms(raw: object) -> Terms:
-    """Raises `Unreadable`."""
+    """Convert decoded msgpack primitives to `Terms`, or raise `Unreadable`."""
     try:
         terms = PLAIN if raw is None else msgspec.convert(raw, Terms)
     except _UNREADABLE as error:
@@ -151,6 +151,7 @@ def decode_terms(raw: object) -> Terms:
 
 
 def encode_entry(entry: Entry) -> bytes:
+    """Encode a log entry and its operations as msgpack."""
     addressed = [
         (node, boot, sequence, encode_operation(operation))
         for (node, boot, sequence), operation in entry.operations
@@ -161,7 +162,7 @@ def encode_entry(entry: Entry) -> bytes:
 def encode_batch(
     level: int, term: int, elapsed_ms: int, addressed: list[Addressed], wall_ms: int
 ) -> bytes:
-    """An entry of operations that are bytes already, each behind its node, boot and sequence."""
+    """Encode a log entry from operations that are already encoded."""
     whole = (level, term, elapsed_ms, addressed, wall_ms)
     try:
         return _encode(whole)
@@ -172,6 +173,7 @@ def encode_batch(
 
 
 def decode_entry(data: bytes) -> Entry:
+    """Decode a log entry, returning an empty entry for invalid bytes."""
     try:
         whole = _decode_whole(data)
     except _UNREADABLE:
@@ -186,8 +188,10 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def _piece_by_piece(data: bytes) -> Entry:
-    """One bad operation does not take the others of its entry with it. An origin that cannot be read makes the whole entry
-    unreadable: nobody could be answered, and sequences would tear."""
+    """Decode the operations of an entry separately, so that one malformed operation does not discard the rest.
+
+    An invalid origin discards the whole entry: its outcome could not be delivered, and the sequence would have a gap.
+    """
     try:
         pieces = msgspec.convert(unpack(data), _Entry[Any])
     except _UNREADABLE:
@@ -202,7 +206,7 @@ def _piece_by_piece(data: bytes) -> Entry:
 
 
 def level_of(data: bytes) -> int | None:
-    """At which level an entry was written, whether or not this version knows it. None: this is no entry."""
-    # An array of four to fifteen elements, and a small number: nothing else has to be read, and a start asks this of every entry.
+    """Return the format level of an encoded entry, even an unsupported one, or None if `data` is not an entry."""
+    # Match a msgpack array of 4 to 15 elements followed by a small integer. Startup checks every entry, so skip decoding.
     is_entry = len(data) > 1 and 0x94 <= data[0] <= 0x9F and 1 <= data[1] <= LEVEL_MAX
     return data[1] if is_entry else None

@@ -1,11 +1,8 @@
-"""When sessions, waits and closures end: one heap, with exactly one current item for each of them.
+"""The expiry schedule of sessions, waiters and closed keys.
 
-Rule: a deadline that moves later does not change the heap; its item comes up early and is put back at the real deadline. A
-deadline that moves earlier is added again. An item is current if its instant equals the `scheduled_ms` of its record. Others are
-outdated, and are swept away once they outnumber the current ones. Order among due items: deadline, sessions, waits, closures,
-then id.
-
-This module does not know what an ending means.
+The heap has exactly one current item per record: the item whose time equals the record's `scheduled_ms`. Extending a deadline
+leaves the heap alone; the item pops early and is pushed back. Shortening a deadline pushes a new item. Stale items are swept
+once they outnumber current ones. Items are ordered by deadline, then kind (session, wait, closure), then id.
 """
 
 from __future__ import annotations
@@ -22,13 +19,13 @@ CLOSURE: Final = 2
 
 
 LOOKED_AT_PER_ENTRY: Final = 256
-"""Left-overs: an entry makes no more than 64 sessions and waits, or it ends others. A tenth of a millisecond."""
+"""Stale heap items examined per log entry (about 0.1 ms). An entry creates at most 64 sessions and waiters."""
 
 Item = tuple[int, int, str | int]
 
 
 class Deadlines:
-    """Of the records in these dicts."""
+    """A heap of the expiry times of sessions, waiters and closed keys."""
 
     __slots__ = ("_closures", "_found", "_sessions", "_waiters", "heap")
 
@@ -46,25 +43,28 @@ class Deadlines:
         self.heap: SweptHeap[Item] = SweptHeap()
 
     def add_session(self, session: Session) -> None:
+        """Schedule the expiry of a session, if its lease has started."""
         if session.deadline_ms is not None:
             session.scheduled_ms = session.deadline_ms
             self.heap.push((session.deadline_ms, SESSION, session.id))
 
     def add_wait(self, waiter: Waiter) -> None:
+        """Schedule the timeout of a waiter."""
         waiter.scheduled_ms = waiter.deadline_ms
         self.heap.push((waiter.deadline_ms, WAIT, waiter.number))
 
     def add_closure(self, closure: Closure) -> None:
+        """Schedule the reopening of a closed key, if it has a deadline."""
         if closure.deadline_ms is not None:
             closure.scheduled_ms = closure.deadline_ms
             self.heap.push((closure.deadline_ms, CLOSURE, closure.key))
 
     def pop_due(self, now_ms: int) -> Session | Waiter | Closure | None:
-        """The next record whose deadline is at or before `now_ms`, the cluster time; the caller ends it. None: nothing is due."""
+        """Pop the next record that is due at cluster time `now_ms`, or return None. The caller expires the record."""
         heap = self.heap
         items = heap.items
         if not heap.aside and (not items or items[0][0] > now_ms):
-            return None  # nearly always; asked for every entry
+            return None  # the common case, checked once per entry
         while (first := heap.first()) is not None and first[0] <= now_ms:
             scheduled_ms, kind, name = heap.pop()
             record = self._found[kind](name)
@@ -78,15 +78,15 @@ class Deadlines:
         return None
 
     def sweep(self) -> None:
-        """Clear some left-overs away if they dominate. Asked after every entry."""
+        """Remove some stale heap items if they outnumber the current ones. Called after every log entry."""
         heap = self.heap
-        if len(heap.items) <= LEFT_OVERS_SLACK and not heap.aside:  # whatever lives
+        if len(heap.items) <= LEFT_OVERS_SLACK and not heap.aside:  # too small to need sweeping
             return
         if not heap.is_swept(len(self._sessions) + len(self._waiters) + len(self._closures)):
             heap.sweep(self._living, LOOKED_AT_PER_ENTRY)
 
     def _living(self, items: list[Item]) -> list[Item]:
-        """Those that are the current item of their record."""
+        """Return the heap items that still match the scheduled time of their record."""
         found = self._found
         return [
             item

@@ -1,17 +1,16 @@
-"""Which holders and waiters block a request, and whether a wait would close a circle: a deadlock.
+"""Deadlock detection: a search for cycles in the wait-for graph of tasks.
 
-Rule: a task is (session, context). Only requests that name a context take part, because two tasks of one session without a
-context cannot be told apart. A waiter waits for:
+A task is (session, context). Requests without a context are ignored, because their tasks cannot be distinguished. A waiter
+depends on:
 
 * the exclusive hold of a key;
-* every hold of a shared phase, if it or a waiter ahead of it wants the key alone;
-* each waiter ahead of it that wants several keys, because another key can block that one. (A waiter ahead that wants one key is
-  blocked by the holds of this key, which are checked anyway.)
+* every shared hold of a key, if this waiter or one ahead of it is exclusive;
+* each multi-key waiter ahead of it, which another key may block. A single-key waiter ahead adds no new dependency.
 
-All of these must end before it is granted, so a circle through any of them is a deadlock. A semaphore of several permits takes no
-part: any one of its holds may end, and `wait_ms` ends such a wait.
+All of these must end before the grant, so a cycle through any of them is a deadlock. Semaphores with several permits are
+ignored: any one hold may end, and `wait_ms` bounds the wait.
 
-Nothing is stored. The circle is searched only when a task that holds something is about to wait.
+The graph is not stored. The search runs only when a task that holds a lock is about to wait.
 """
 
 from __future__ import annotations
@@ -31,13 +30,15 @@ from holdfast.table.table import holds_on
 
 _NOWHERE = Origin("", 0, 0)
 NOBODY: Final = 2**63
-"""Behind every waiter."""
+"""A waiter number greater than any real one, meaning that no such waiter is queued."""
 
 
 def find_circle(
     state: State, session: Session, operation: Acquire, owner: str | None
 ) -> tuple[Blocked, ...]:
-    """The circle that this request would close by waiting; empty if none. Depth first over tasks, each looked at once.
+    """Return the deadlock cycle that queueing this request would create, or an empty tuple.
+
+    The search is depth-first and visits each task once.
 
     Time 0: task A holds k, task B holds j. Time 1: A waits for j. Time 2: B asks for k: B would wait for A, which waits for B.
     """
@@ -88,8 +89,10 @@ def _follow(
 
 
 class _Search:
-    """What one search has looked at already. Each task, hold and queue is looked at once, so that a search costs what there is and
-    not its square, however many wait behind one another."""
+    """The visited sets of one deadlock search.
+
+    Each task, hold and queue is visited once, which keeps the search linear in long queues.
+    """
 
     __slots__ = ("held", "lines", "state", "steps", "tasks", "wide")
 
@@ -102,7 +105,7 @@ class _Search:
         self.lines: dict[str, _Line] = {}
 
     def holds_before(self, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
-        """As the function of this name, without the keys whose holds were followed for another waiter."""
+        """Yield the holds that block `waiter`, skipping keys that the search has already visited."""
         for key in waiter.keys:
             if key in self.held:
                 continue
@@ -122,7 +125,7 @@ class _Search:
         return _is_alone(waiter.terms) or self._line(key).first_alone < waiter.number
 
     def waits_of(self, task: tuple[str, str]) -> list[Waiter]:
-        """What a task waits for, the first time that it is asked."""
+        """Return the queued requests of a task, or an empty list if the task was already visited."""
         if task in self.tasks:
             return []
         self.tasks.add(task)
@@ -132,7 +135,7 @@ class _Search:
         return [waiter for waiter in waiters.values() if waiter.context == context]
 
     def wide_waiters_before(self, waiter: Waiter) -> Iterator[tuple[str, Waiter]]:
-        """Those ahead with several keys that were not followed yet."""
+        """Yield the unvisited multi-key waiters that are queued ahead of `waiter`."""
         for key in waiter.keys:
             line = self._line(key)
             while line.wide and line.wide[0].number < waiter.number:
@@ -154,14 +157,14 @@ class _Search:
 
 @dataclass(slots=True)
 class _Line:
-    """What matters of a queue: the number of the first who wants the key alone, and who stands in it for other keys as well."""
+    """A queue as deadlock detection sees it: its first exclusive waiter's number and its multi-key waiters."""
 
     first_alone: int
     wide: deque[Waiter]
 
 
 def holds_before(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
-    """The holds that must end before this waiter is granted, each with the key on which it stands in the way."""
+    """Yield (key, hold) for each hold that must end before `waiter` can be granted."""
     for key in waiter.keys:
         stands = state.standing.get(key)
         if type(stands) is Hold:
@@ -172,7 +175,7 @@ def holds_before(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
 
 
 def _waits_for_all(state: State, waiter: Waiter, key: str, phase: Phase) -> bool:
-    """Whether the whole phase must end first, because a waiter in the queue up to this one wants the key alone."""
+    """Return whether all shared holds of `key` must end before `waiter` can be granted."""
     if phase.limit is not None:
         return phase.limit == 1
     if _is_alone(waiter.terms):

@@ -1,4 +1,4 @@
-"""What the end of a hold leaves for the next holder of each key: the `previous` record and the checkpoint.
+"""Bookkeeping at the end of a hold: the `previous` record and the checkpoint that the next holder receives.
 
 A failed hold is recorded as `released` with a flag, because clients of earlier versions know only four ways for a hold to end.
 """
@@ -31,7 +31,10 @@ def record_ending(
     outcome: ReleaseOutcome | None,
     completed: tuple[str, ...],
 ) -> None:
-    """Update the history and the checkpoints. `completed` lists the keys that a completed hold closes."""
+    """Record the end of a hold in the history, and keep or drop its checkpoints.
+
+    `completed` lists the keys that a completed hold marks as done.
+    """
     history, keys = state.history, hold.keys
     is_unfinished = ending.failed or ending.ended in UNCLEAN
     by_key: dict[str, Previous] | None = None

@@ -1,10 +1,9 @@
-"""The event log: what happened, in order. It is limited, replicated, and hashed, so that a copy can be checked without the
-cluster.
+"""The bounded, hash-chained log of lock events, which can be verified without the cluster.
 
-Rule: records are only appended, and numbered 1, 2, 3, ... (`revision`). Full blocks are packed to bytes, and the hash of each
-block includes that of the block before. So a record that is changed, removed or inserted changes every later hash. At a limit the
-oldest blocks are dropped, and requests for them get an error that says so. Records contain the wall time for people to read;
-nothing compares it.
+Invariant: records are only appended, and numbered 1, 2, 3, ... (`revision`). Full blocks are packed to bytes, and the hash of
+each block includes that of the block before. So a record that is changed, removed or inserted changes every later hash. At a
+limit the oldest blocks are dropped, and requests for them get an error that says so. Records contain the wall time for people
+to read; nothing compares it.
 
     hash of a block = BLAKE2b-256(hash of the block before || its first revision, 8 bytes big-endian || its records in msgpack)
 
@@ -24,16 +23,16 @@ from holdfast.table.packing import pack, unpack
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 
 GENESIS: Final = bytes(32)
-"""What the first block follows."""
+"""The all-zero hash that precedes the first block of the hash chain."""
 
 Raw = tuple[Any, ...]
 
 
 class Record(NamedTuple):
-    """One thing that happened. `waited_ms` and `held_ms` in cluster time; what does not apply to a kind is None.
+    """One lock event in the event log.
 
-    `granted`: a hold of `keys` began. `ended`: it ended, as `ended` says. `resolved`: an operator opened what was closed under
-    this token. `forgotten`: the result of a completed hold is remembered no longer.
+    The kinds are `granted` (a hold began), `ended` (a hold ended), `resolved` (an operator resolved a closed key) and
+    `forgotten` (a stored result expired). Durations are in cluster time. Fields that do not apply to the kind are None.
     """
 
     revision: int
@@ -54,7 +53,7 @@ class Record(NamedTuple):
 
 
 class Block(NamedTuple):
-    """Records `first` to `first + length - 1`, packed, and the hash that chains them to the block before."""
+    """A sealed run of `length` event records from revision `first`, with the hash that chains it to the previous block."""
 
     first: int
     length: int
@@ -63,10 +62,11 @@ class Block(NamedTuple):
 
 
 class NoLongerKept(LookupError):
-    """The records after this revision have been dropped: read the present state again, and continue from there."""
+    """The requested events were dropped from the event log; re-read the current state and continue from there."""
 
 
 class EventLog:
+    """An append-only log of lock events, stored as sealed, hash-chained blocks plus one open block."""
     __slots__ = (
         "before",
         "blocks",
@@ -90,11 +90,12 @@ class EventLog:
 
     @property
     def last_revision(self) -> int:
+        """The revision of the newest event."""
         return self.open_first + len(self.open) - 1
 
     @property
     def first_revision(self) -> int:
-        """The oldest that is kept; one more than the last if none is."""
+        """The revision of the oldest retained event, or `last_revision + 1` if the log is empty."""
         return self.blocks[0].first if self.blocks else self.open_first
 
     @property
@@ -103,7 +104,10 @@ class EventLog:
         return self.blocks[-1].hash if self.blocks else self.before
 
     def append(self, record: Raw, keys: int) -> None:
-        """`record`: the fields of a `Record` after its revision, up to the last that applies; `keys`: how many it names."""
+        """Append an event, and seal the open block if it is full.
+
+        `record` has the fields of a `Record` without the revision and trailing Nones. `keys` is its number of keys.
+        """
         records = self.open
         records.append(record)
         self.open_keys = named = self.open_keys + keys
@@ -111,7 +115,7 @@ class EventLog:
             self._seal()
 
     def _seal(self) -> None:
-        # Copied, because it is kept: what msgspec returns has room to grow behind it, up to half of its length.
+        # Copy the bytes before retaining them: msgspec over-allocates its buffer by up to 50 %.
         packed = bytes(memoryview(pack(self.open)))
         block = Block(
             self.open_first, len(self.open), packed, chain(self.head, self.open_first, packed)
@@ -130,8 +134,10 @@ class EventLog:
         del self.blocks[:drop]
 
     def begin_again(self, first: int) -> None:
-        """The next record has revision `first`, and earlier ones are dropped, which watches are told by an error. The chain
-        continues from the last hash."""
+        """Drop all events and continue at revision `first`, keeping the hash chain.
+
+        Watches of earlier revisions get an error.
+        """
         if self.open:
             self._seal()
         self.before = self.head
@@ -141,9 +147,9 @@ class EventLog:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def read(self, after: int, limit: int) -> list[Record]:
-        """Up to `limit` records that follow revision `after`, in order. Raises `NoLongerKept`."""
+        """Return up to `limit` events after revision `after`, or raise `NoLongerKept` if some were dropped."""
         if after + 1 < self.first_revision:
-            raise NoLongerKept(f"the oldest record that is kept is {self.first_revision}")
+            raise NoLongerKept(f"events were dropped; the oldest retained revision is {self.first_revision}")
         found: list[Record] = []
         for block in self.blocks[self._index_of(after + 1) :]:
             found += records_of(block)[max(0, after + 1 - block.first) :]
@@ -156,7 +162,7 @@ class EventLog:
         return found + [_record(revision, raw) for revision, raw in open_records]
 
     def of_key(self, key: str, after: int) -> Iterator[Record]:
-        """The records that name `key` and follow revision `after`, in order. Blocks whose bytes lack the key are passed over."""
+        """Yield the events of `key` after revision `after`, without decoding blocks that lack the key."""
         needle = pack(key)
         for block in self.blocks[self._index_of(after + 1) :]:
             if needle in block.packed:
@@ -168,7 +174,7 @@ class EventLog:
                 yield _record(revision, raw)
 
     def some_of_key(self, key: str, after: int, blocks_max: int) -> tuple[list[Record], int]:
-        """Those that `of_key` gives, of so many full blocks that have the key, and up to which revision that was."""
+        """Return the events of `key` from at most `blocks_max` matching blocks, and the last revision searched."""
         needle = pack(key)
         found: list[Record] = []
         for block in self.blocks[self._index_of(after + 1) :]:
@@ -186,17 +192,19 @@ class EventLog:
         return found, max(after, self.last_revision)
 
     def _index_of(self, revision: int) -> int:
-        """Of the block that has this revision; the number of blocks if it lies in the open one."""
+        """Return the index of the block that contains `revision`, or the number of sealed blocks if it is in the open block."""
         if revision >= self.open_first:
             return len(self.blocks)
         return max(0, bisect_right(self.blocks, revision, key=lambda block: block.first) - 1)
 
 
 def chain(before: bytes, first: int, packed: bytes) -> bytes:
+    """Return the hash of a block, computed from the previous hash, its first revision and its encoded events."""
     return hashlib.blake2b(before + first.to_bytes(8, "big") + packed, digest_size=32).digest()
 
 
 def records_of(block: Block) -> list[Record]:
+    """Decode the event records of a sealed block."""
     return [
         _record(revision, raw) for revision, raw in enumerate(unpack(block.packed), block.first)
     ]

@@ -1,7 +1,7 @@
-"""What most operations are, in few calls: the acquire of one key on plain terms or as a first attempt, and a plain release.
+"""The fast path of the lock table: single-key acquires with default terms or a first attempt, and their releases.
 
-Rule: the same state, outcomes and events as by `rules.py`. Whatever is unusual in any way goes there, before anything has changed.
-`tests/table/test_ordinary.py` tells the same to two machines, of which one knows only `rules.py`, and compares all they have.
+Invariant: the fast path produces the same state, outcomes and events as `rules.py`, and hands any other operation to `rules.py`
+before changing anything. `tests/table/test_fast_path.py` compares the two.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ def admit(state: State, operations: Sequence[tuple[Origin, Operation]]) -> bool:
 def applying(
     state: State, operations: Sequence[tuple[Origin, Operation]], out: Out
 ) -> Iterator[tuple[Origin, Operation]]:
-    """Do what is ordinary, in order, and give each of the others back: the caller does it before it asks for the next.
+    """Apply the operations that qualify for the fast path, in order, and yield the others.
 
-    An acquire is granted, or waits behind a hold. A release ends a hold, and grants the key to the first who waits for it. So
-    whatever is granted comes to the end of the loop. This is one function, because calls, and what each of them had to look up
-    again, were half of its time.
+    The caller must apply each yielded operation before resuming the iterator. An acquire is granted or queued; a release ends a
+    hold and grants the key to the first waiter. Both share the granting code at the end of the loop. This is a single function
+    because calls and repeated lookups took half of the time.
     """
     sessions, holds, standing, queues = state.sessions, state.holds, state.standing, state.queues
     checkpoints, history, event_log = state.checkpoints, state.history, state.event_log
@@ -221,7 +221,7 @@ def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
 
 
 def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
-    """Made for one acquire without a request id. None: it is not ordinary."""
+    """Open the implicit session of an acquire without a request id, or return None if the general path is needed."""
     name, ttl_ms, owner, limits = operation.session, operation.ttl_ms, operation.owner, state.limits
     if (
         ttl_ms is None
@@ -242,7 +242,7 @@ def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
 
 
 def _hold_of_its_own(state: State, operation: Operation) -> Hold | None:
-    """The hold for which a session was made that is closed. None: something else is asked."""
+    """Return the single hold of the implicit session that `operation` closes, or None for any other operation."""
     if type(operation) is not CloseSession:
         return None
     session = state.sessions.get(operation.session)
@@ -260,7 +260,10 @@ def _gives_up_a_wait(book: RequestBook, settled: int) -> bool:
 
 
 def _may_wait(state: State, session: Session, operation: Acquire) -> bool:
-    """Behind a plain hold, with room for one more, by a task that holds nothing and so closes no circle."""
+    """Return whether the fast path can queue an acquire.
+
+    The key must be held exclusively, the queue must have room, and the task must hold nothing, which rules out a deadlock.
+    """
     key, limits, tasks = operation.keys[0], state.limits, session.tasks
     return (
         type(state.standing.get(key)) is Hold
@@ -272,8 +275,10 @@ def _may_wait(state: State, session: Session, operation: Acquire) -> bool:
 
 
 def _is_next_ordinary(state: State, key: str) -> bool:
-    """Whether the first who waits for this key wants it alone, and nothing else. Its session lives: the entry has expired what it
-    had to."""
+    """Return whether the fast path can grant `key` to its first waiter.
+
+    The waiter's session is alive, because this entry's expiries have already run.
+    """
     waiter = next(iter(state.queues[key].values()))
     return (
         waiter.terms is PLAIN

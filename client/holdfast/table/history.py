@@ -1,9 +1,10 @@
-"""What is stored about holds and sessions that have ended. All of it is limited.
+"""Bounded records of ended holds and sessions.
 
-There are three stores: the last ended hold of each key (`previous`); how the hold of each token ended (for a repeated release,
-and of a forced one also its keys and its floor, for a repeated force); and how each session ended. Rule: everything that is
-dropped from `previous` is at or below `horizon`. So "none stored" is never mistaken for "there was none". This module does not
-know sessions or locks, only names and numbers.
+Three mappings are kept: the last ended hold of each key (`previous`); how each token's hold ended, to answer a retried release
+or force-release; and how each session ended.
+
+Invariant: every token evicted from `previous` is at or below `horizon`, so "not retained" can be distinguished from "never
+held".
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
 
 LOOKED_AT_PER_KEY: Final = 4
-"""Outdated items of the heap, for each key whose hold ends."""
+"""Stale heap items examined for each key whose hold ends."""
 
 UNRANKED_MAX: Final = 2_000
-"""Up to so many keys nothing says which is the oldest: that is found out in a millisecond once there are more."""
+"""The number of keys above which the eviction heap is built, which takes about a millisecond."""
 
 
 class History:
+    """Bounded records of how recent holds and sessions ended."""
     __slots__ = (
         "ended_order",
         "ended_sessions",
@@ -46,12 +48,12 @@ class History:
         self.endings_max = limits.endings_max
         self.ended_sessions_max = limits.ended_sessions_max
         self.previous: dict[str, Previous] = {}
-        self.previous_heap: SweptHeap[tuple[int, str]] | None = None  # until there are more keys
+        self.previous_heap: SweptHeap[tuple[int, str]] | None = None  # built on demand
         self.unranked_max = min(UNRANKED_MAX, self.previous_max)
         self.horizon = 0
         self.endings: dict[int, tuple[str, Ended]] = {}
         self.ending_order: deque[int] = deque()
-        self.forced: dict[int, tuple[tuple[str, ...], int]] = {}  # as long as in `endings`
+        self.forced: dict[int, tuple[tuple[str, ...], int]] = {}  # evicted with `endings`
         self.ended_sessions: dict[str, Ended] = {}
         self.ended_order: deque[str] = deque()
 
@@ -89,13 +91,13 @@ class History:
             heap.sweep(self._living, LOOKED_AT_PER_KEY * len(keys))
 
     def _rank(self) -> SweptHeap[tuple[int, str]]:
-        """From now on the keys are known by the age of their last hold."""
+        """Build the eviction heap, which orders keys by the token of their last hold."""
         heap = self.previous_heap = SweptHeap()
         heap.items = sorted([(each.token, key) for key, each in self.previous.items()])
         return heap
 
     def is_unclean(self, key: str) -> bool:
-        """Whether the last stored hold of `key` ended uncleanly, and no operator has checked it."""
+        """Return whether the last recorded hold of `key` ended uncleanly and is still unresolved."""
         previous = self.previous.get(key)
         if previous is None or previous.resolved:
             return False
@@ -107,7 +109,7 @@ class History:
         return previous is not None and (previous.failed or previous.ended in UNCLEAN)
 
     def resolve(self, key: str, token: int) -> bool:
-        """An operator has checked the unclean end of this hold. False: it is not the last one of `key`, or ended cleanly."""
+        """Mark the unclean end of a hold as resolved. Return False if it is not the last hold of `key` or ended cleanly."""
         previous = self.previous.get(key)
         if previous is None or previous.token != token or not self.is_unclean(key):
             return False
@@ -115,13 +117,14 @@ class History:
         return True
 
     def session_ended(self, session: str, ended: Ended) -> None:
+        """Record how a session ended, evicting the oldest records beyond the limit."""
         self.ended_sessions[session] = ended
         self.ended_order.append(session)
         while len(self.ended_sessions) > self.ended_sessions_max:
             del self.ended_sessions[self.ended_order.popleft()]
 
     def remember(self, key: str, previous: Previous) -> None:
-        """As it was stored before: for a state that is read."""
+        """Reinsert the record of a key's last hold, as when loading a snapshot."""
         self.previous[key] = previous
         if self.previous_heap is not None:
             self.previous_heap.push((previous.token, key))
@@ -129,14 +132,14 @@ class History:
             self._rank()
 
     def forget_clean_ends(self, horizon: int) -> None:
-        """Delete the records of clean ends: each such hold may have been followed by another one, up to `horizon`."""
+        """Delete the records of cleanly ended holds after a restore, since unknown holds up to `horizon` may have followed."""
         kept = [each for each in self.previous.items() if self.is_unfinished(each[0])]
         self.previous, self.previous_heap, self.horizon = {}, None, horizon
         for key, previous in kept:
             self.remember(key, previous)
 
     def _living(self, items: list[tuple[int, str]]) -> list[tuple[int, str]]:
-        """Those whose hold is still the last one of its key."""
+        """Return the heap items whose token is still the last hold of their key."""
         found = self.previous.get
         return [each for each in items if (last := found(each[1])) and last.token == each[0]]
 

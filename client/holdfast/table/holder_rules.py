@@ -1,6 +1,6 @@
-"""Operations of a holder other than releasing: store a checkpoint, and complete the work.
+"""Handlers for the `checkpoint` and `complete` operations of a lock holder.
 
-Rule: as in `rules.py`. Only an exclusive holder may use them; one of several holders cannot say that the work is done.
+The contract of `rules.py` applies. Both need an exclusive hold: one of several holders cannot declare the work done.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from holdfast.table.validation import check_checkpoint, check_complete
 
 
 def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Steps | None:
-    """End the hold. The completed keys stay closed, and requests for them get the result instead."""
+    """End a hold and mark its keys as done, so that later requests receive the stored result."""
     hold = _hold_of(state, operation.session, operation.token)
     refusal = check_complete(operation)
     if refusal is None and hold is None:
@@ -33,7 +33,7 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
     refusal = _not_exclusive(hold)
     if refusal is None and type(operation) is CompleteKeys:
         if not operation.keys or not set(operation.keys).issubset(keys):
-            refusal = conflict("keys", "name keys of this hold; of an attempt, only its first key")
+            refusal = conflict("keys", "keys must belong to this hold; an attempt can complete only its first key")
         keys = tuple([key for key in keys if key in operation.keys])
     if refusal is None and attempt is None:
         refusal = check_room(state, len(keys), len(keys) * len(operation.result.encode()))
@@ -63,8 +63,10 @@ def _answer_waiters(state: State, hold: Hold, out: Out) -> Steps:
 
 
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) -> None:
-    """The checkpoint replaces the previous one. Every later grant of the keys includes it, until one of their holds ends
-    cleanly."""
+    """Store a holder's checkpoint, replacing the previous one.
+
+    Every later grant of the keys includes the checkpoint, until a hold ends cleanly.
+    """
     hold = _hold_of(state, operation.session, operation.token)
     refusal = check_checkpoint(operation)
     if refusal is None:
@@ -79,8 +81,11 @@ def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) ->
 
 
 def _is_late(state: State, hold: Hold, number: int | None) -> bool:
-    """Time 0: checkpoint 1 is sent to a node that does not respond. Time 1: it is sent again through another node, and then
-    checkpoint 2. Time 2: the first node forwards checkpoint 1, which must not replace the newer one."""
+    """Return whether the hold has already stored a checkpoint with the same or a higher number.
+
+    Time 0: checkpoint 1 is sent to a node that does not respond. Time 1: it is sent again through another node, and then
+    checkpoint 2. Time 2: the first node forwards checkpoint 1, which must not replace the newer one.
+    """
     note = state.checkpoints.get(hold.keys[0])
     return (
         note is not None and note.token == hold.token and (number or note.number + 1) <= note.number
@@ -98,7 +103,7 @@ def _ended_before(state: State, operation: Complete | Checkpoint) -> Refused:
 
 
 def _completed_before(state: State, operation: Complete) -> Completed | Refused:
-    """A repeat gets the same response as the first time; any other caller gets `not_held`."""
+    """Return the original response to a retried `complete`, or a refusal if the request is not a retry."""
     session, ended = state.history.endings.get(operation.token, (None, None))
     if session != operation.session or ended != "completed":
         return _ended_before(state, operation)
@@ -107,11 +112,11 @@ def _completed_before(state: State, operation: Complete) -> Completed | Refused:
         return Completed(operation.token, 0)
     closure = closures[0]  # one result and one deadline for all the keys that are left
     if closure.result != operation.result:
-        return conflict("result", "the work was completed with another result")
+        return conflict("result", "the work was already completed with a different result")
     return Completed(operation.token, (closure.deadline_ms or 0) - state.cluster_time_ms)
 
 
 def _not_exclusive(hold: Hold) -> Refused | None:
     if hold.terms.mode == "exclusive":
         return None
-    return conflict("token", "this hold is shared; only an exclusive one can do this")
+    return conflict("token", "checkpoint and complete require an exclusive hold, but this hold is shared")

@@ -1,4 +1,4 @@
-"""What a restore does to the state of a backup, so that a cluster can continue from it: its next incarnation.
+"""Preparation of a restored backup for a new incarnation: a token range above all earlier tokens.
 
 The backup does not know what happened after it, but it did happen: tokens were granted, holds ended, callers got responses. So:
 
@@ -8,7 +8,7 @@ The backup does not know what happened after it, but it did happen: tokens were 
 * Waiters are removed, and `origins` begins anew, because the nodes start with boot 1.
 * A session that is kept gets its whole lease again. Holds that are not kept end as if their session had expired.
 
-Rule: pure, and the same on every node: the result depends on the arguments alone.
+Invariant: pure, and the same on every node: the result depends on the arguments alone.
 """
 
 from __future__ import annotations
@@ -25,19 +25,23 @@ if TYPE_CHECKING:
     from holdfast.table.machine import Machine
 
 INCARNATION_MAX: Final = (1 << 53 - INCARNATION_BITS) - 1
-"""Tokens stay below 2^53, so that readers of JSON keep them exact: a cluster can be restored 8,191 times."""
+"""The maximum number of restores (8,191), which keeps tokens below 2^53 and therefore exact in JSON."""
 
 
 def incarnation_of(machine: Machine) -> int:
-    """0 for a cluster that was never restored."""
+    """Return the incarnation (restore generation) of a lock table, which is 0 if it was never restored."""
     return machine.last_token >> INCARNATION_BITS
 
 
 def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -> None:
-    """Change the state in place. Raises ValueError if tokens could repeat, or would leave the numbers there are."""
+    """Move a restored lock table to a new incarnation, in place.
+
+    Raises:
+        ValueError: Tokens would repeat or overflow in that incarnation.
+    """
     if not incarnation_of(machine) < incarnation <= INCARNATION_MAX:
         raise ValueError(
-            f"incarnation {incarnation} is not above {incarnation_of(machine)}, or above {INCARNATION_MAX}"
+            f"incarnation {incarnation} must be above {incarnation_of(machine)} and at most {INCARNATION_MAX}"
         )
     state = machine.state
     first = incarnation << INCARNATION_BITS
@@ -60,7 +64,7 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
 
 
 def _last_wall_ms(state: State) -> int:
-    """The time in the records of holds that a restore ends: no clock is read for it."""
+    """Return the wall time of the newest event, so that a restore can date its events without reading a clock."""
     event_log = state.event_log
     last = (
         event_log.read(event_log.last_revision - 1, 1)
@@ -76,8 +80,11 @@ def _lease_anew(state: State) -> None:
 
 
 def _raise_fences(state: State, fence: int) -> None:
-    """time 0: the backup, with a reader of phase 3; time 1: it goes, a writer gets token 9, and the resource remembers 9; time 2:
-    the restore keeps the reader; time 3: a second reader joins its phase. With fence 3 it would be refused, though it is new."""
+    """Raise the fencing token of all shared holds that survive a restore.
+
+    Time 0: the backup contains a reader with fence 3. Time 1: the reader releases, and a writer shows token 9 to the resource.
+    Time 2: the restore keeps the reader. Time 3: a new reader joins it; with fence 3, the resource would reject that reader.
+    """
     for stands in state.standing.values():
         if isinstance(stands, Phase):
             stands.fence = fence

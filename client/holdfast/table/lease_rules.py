@@ -1,7 +1,7 @@
-"""Operations that change a hold that has a session of its own: its lease, or its holder.
+"""Handlers that change the lease or the holder of a hold with an implicit (single-hold) session.
 
-Rule: as in `rules.py`. Both operations name the token of the hold, so they act on the hold that their caller has read, or not at
-all. They serve callers without sessions, such as clients of Redis, for which a lock is a key, a text and a time.
+The contract of `rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. They
+serve callers without sessions, such as Redis clients.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from holdfast.table.validation import check_acquire, check_new_session
 
 
 def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> None:
-    """The lease lasts `ttl_ms` from now, which may be less than was left."""
+    """Reset the lease of a hold to `ttl_ms` from now, which may shorten it."""
     hold, refusal = _found(state, operation.session, operation.token)
     if hold is not None:
         refusal = check_acquire(
@@ -29,7 +29,7 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> No
     session = state.sessions[hold.session]
     expected_ms = operation.deadline_ms
     if expected_ms is not None and session.deadline_ms != expected_ms:
-        out.append((origin, conflict("deadline_ms", "the lease was changed meanwhile")))
+        out.append((origin, conflict("deadline_ms", "the lease changed concurrently; read it again")))
         return
     session.ttl_ms = operation.ttl_ms
     session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
@@ -39,7 +39,10 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> No
 
 
 def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out) -> None:
-    """Nobody who waits is asked between the two holds. No quota is asked either: as many keys are held as before."""
+    """Transfer the keys of a hold to a new holder atomically.
+
+    Waiters are bypassed. Quotas are not checked, since the number of held keys stays the same.
+    """
     hold, refusal = _found(state, operation.session, operation.token)
     if hold is not None:
         request = Acquire(
@@ -55,7 +58,7 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out)
             or no_token_left(state)
         )
         if hold.terms.attempt is not None:
-            refusal = conflict("token", "this hold is an attempt, which cannot change its holder")
+            refusal = conflict("token", "the hold of a `once` attempt cannot be transferred")
     if hold is None or refusal is not None:
         out.append((origin, refusal or not_held(None)))
         return
@@ -69,17 +72,17 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out)
 
 
 def _found(state: State, session: str, token: int) -> tuple[Hold | None, Refused | None]:
-    """The exclusive hold that is alone in its session, or why there is none."""
+    """Return (hold, None) for an exclusive hold with an implicit session, or else (None, refusal)."""
     hold = state.holds.get(token)
     if hold is None or hold.session != session:
         ended_session, ended = state.history.endings.get(token, (None, None))
         return None, not_held(ended if ended_session == session else None)
     if not state.sessions[session].implicit or hold.terms.mode != "exclusive":
-        return None, conflict("session", "this hold has no session of its own")
+        return None, conflict("session", "the operation requires an exclusive hold with an implicit session")
     return hold, None
 
 
 def _taken(state: State, session: str) -> Refused | None:
     if session in state.sessions or session in state.history.ended_sessions:
-        return conflict("successor", "a session of this id has been opened before")
+        return conflict("successor", "the session id was already used; choose a new one")
     return check_new_session(session)

@@ -1,8 +1,8 @@
-"""Format levels: what a log may contain, and what its replicas do with it. The state has one level, which only rises.
+"""Format levels: the versions of the log format and its semantics. The level of a cluster only rises.
 
-Rule: code that decides or writes something in another way than at an earlier level checks the level of the STATE, never the
-version of the program. So an old and a new version that apply one log at one level are in the same state, byte by byte, also in
-their snapshots; and a version that does not know a level never reads data of that level.
+Invariant: code that decides or writes something in another way than at an earlier level checks the level of the STATE, never
+the version of the program. So an old and a new version that apply one log at one level are in the same state, byte by byte,
+also in their snapshots; and a version that does not know a level never reads data of that level.
 
     level  since  what it brings
     1      0.1    entries of version 1, snapshots of version 2
@@ -37,22 +37,22 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
 
 LOWEST: Final = 1
-"""Of a log with which this version can continue."""
+"""The oldest format level that this version supports."""
 
 HIGHEST: Final = 5
-"""That this version knows."""
+"""The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
-"""No release brings a hundred; a larger number is not a level."""
+"""The largest number that is recognized as a format level, supported or not."""
 
 BOUNDED_REFUSALS: Final = 3
-"""From this level on a refusal is of a bounded size, however many hold the key."""
+"""The format level from which a refusal lists a bounded number of holders."""
 
 MEMBERS_CHANGE: Final = 4
-"""From this level on the log may hold entries that name the members, and snapshots say who they are."""
+"""The format level from which the log and snapshots record cluster membership."""
 
 ATTEMPTS: Final = 5
-"""From this level on there are attempts and failed holds, and a cancelled grant leaves its keys as it found them."""
+"""The format level that adds attempts and failed holds, and lets a cancelled grant leave its keys unchanged."""
 
 NEEDED: Final[Mapping[type[Operation], int]] = {
     ForceReleaseWithin: 3,
@@ -62,34 +62,34 @@ NEEDED: Final[Mapping[type[Operation], int]] = {
     CompleteKeys: ATTEMPTS,
     ResolveDone: ATTEMPTS,
 }
-"""The level below which an operation is refused, of each that is younger than level 1: an older version would not know it."""
+"""The minimum format level of each operation type that was added after level 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Levels:
-    """From the lowest to the highest that a version knows, both included. `held`: the configuration keeps the highest down."""
+    """The inclusive range of format levels that a node supports.
+
+    `held` is true if the configuration caps `highest`.
+    """
 
     lowest: int = LOWEST
     highest: int = HIGHEST
     held: bool = False
 
     def why_not(self, level: int) -> str | None:
-        """A sentence for the operator if a log of this level is beyond this version; None: it is not."""
+        """Return why a format level is unsupported, as a phrase to follow a file's name, or None if it is supported."""
         if self.lowest <= level <= self.highest:
             return None
         if level > self.highest and self.held:
             return (
-                f"is of format level {level}, and format_level_max holds this node at {self.highest}; the cluster has been raised, "
-                "and a level never falls: remove format_level_max"
+                f"has format level {level}, but format_level_max limits this node to {self.highest}; a cluster's level " "cannot be lowered: remove format_level_max"
             )
         if level > self.highest:
             return (
-                f"is of format level {level}, and this version of holdfast knows levels up to {self.highest}; "
-                "start the newer version that wrote it"
+                f"has format level {level}, but this version of holdfast supports levels up to {self.highest}; start " "the newer version that wrote it"
             )
         return (
-            f"is of format level {level}, and this version of holdfast knows levels from {self.lowest} on; "
-            "upgrade one version after the other, and let each take a snapshot"
+            f"has format level {level}, but this version of holdfast supports levels from {self.lowest} on; upgrade one " "version at a time, and let each take a snapshot"
         )
 
 
@@ -97,7 +97,7 @@ KNOWN: Final = Levels()
 
 
 def needed(operation: Operation) -> int:
-    """The level from which on an operation is known."""
+    """Return the minimum format level that supports an operation."""
     if type(operation) is Acquire and operation.terms.attempt is not None:
         return ATTEMPTS
     return NEEDED.get(type(operation), LOWEST)

@@ -1,7 +1,6 @@
-"""Every limit of the lock table, in one place, with its reason.
+"""The capacity limits and quotas of the lock table.
 
-Rule: limits decide outcomes. Every node of a cluster must therefore run with the same values, or the replicas would differ. This
-module knows numbers only.
+Limits affect outcomes, so all nodes of a cluster must use the same values or their replicas would diverge.
 """
 
 from __future__ import annotations
@@ -14,113 +13,120 @@ from typing import Final
 from holdfast import wire
 
 ELAPSED_MS_MAX: Final = 500
-"""The most that one entry may advance the cluster time: a leader that stalled, or a damaged stamp, ends no lease early."""
+"""The most that one entry can advance cluster time, so that a stalled leader or corrupt timestamp cannot expire leases early."""
 
 INCARNATION_BITS: Final = 40
-"""Tokens are incarnation x 2^40 + counter: room for a million grants a second during twelve days, or 350 during a century."""
+"""The width of the counter in a token, which is incarnation x 2^40 + counter.
+
+This allows a million grants per second for twelve days, or 350 per second for a century.
+"""
 
 INCARNATION_TOKENS_MAX: Final = (1 << INCARNATION_BITS) - 1
-"""The last counter of an incarnation. Never exceeded: a restore from an older backup continues in the next incarnation."""
+"""The largest token counter. Higher tokens are reserved for the incarnation that follows a restore."""
 
 KEY_CHARS_SURELY_SHORT: Final = wire.KEY_BYTES_MAX // 4
-"""A key of at most so many characters cannot exceed its bytes in UTF-8 (four a character), so it need not be encoded."""
+"""The key length in characters that always fits the UTF-8 byte limit, so that shorter keys need no encoding to be checked."""
 
 NODE_CHARS_MAX: Final = 64
-"""Node names come from the configuration, which allows no more."""
+"""The maximum length of a node name, as in the configuration."""
 
 ORIGINS_MAX: Final = 1_024
-"""Nodes that have ever sent an operation. A cluster has a handful; the limit only keeps a damaged log from growing the table."""
+"""The maximum number of sending nodes tracked, which keeps a corrupt log from growing the table."""
 
 TRAIL_BLOCK_RECORDS: Final = 256
-"""Records that are packed and hashed together: large enough to cost little each, small enough to be read in one go."""
+"""Events per block of the event log: enough to amortize hashing, few enough to decode at once."""
 
 TRAIL_BLOCK_KEYS: Final = 1_024
-"""A block is full with so many keys even if it has fewer records: keys are what can be large in it."""
+"""The number of keys at which an event log block is sealed early, since keys dominate its size."""
 
 HOLDERS_TOLD_MAX: Final = 100
-"""Holders of a key in a refusal. Refusals are stored, and a session may have ten thousand of them."""
+"""The maximum number of holders listed in a refusal. A session may store ten thousand refusals."""
 
 CIRCLE_TOLD_MAX: Final = 100
-"""Steps of a circle in the refusal of the request that would close it; stored as well."""
+"""The maximum number of cycle edges listed in a deadlock refusal, which is stored."""
 
 FORCED_TOLD_MAX: Final = 1_000
-"""Forced ends that are reported to a session. A client releases each reported hold, and so ends the report."""
+"""The maximum number of force-released tokens that a session reports until its client releases them."""
 
 DEADLOCK_STEPS_MAX: Final = 10_000
-"""Tasks and waiters that the search for one circle visits. Beyond it the request waits until its `wait_ms` ends it."""
+"""The maximum number of steps in a deadlock search. Beyond it, the request is queued until it times out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """What one tenant may use: all requests whose keys begin with `prefix`, or whose owner is `owner` (exactly one of the two is
-    set). None: no limit. Waiters are granted without another check, so they can exceed `holds`."""
+    """Usage limits for one tenant, identified by exactly one of key `prefix` and `owner`.
+
+    None means unlimited. Waiters are granted without a second check, so they can exceed `holds`.
+    """
 
     prefix: str | None = None
     owner: str | None = None
     sessions: int | None = None
-    """Open sessions with this owner."""
+    """Maximum number of open sessions with this owner."""
     holds: int | None = None
-    """Held keys: a hold of three keys under the prefix counts three times."""
+    """Maximum number of held keys. A hold of three matching keys counts three times."""
     waiters: int | None = None
-    """Waited-for keys, counted likewise."""
+    """Maximum number of keys waited for. A request for three matching keys counts three times."""
 
     @property
     def name(self) -> str:
+        """The label of this quota in refusals: its prefix or its owner."""
         return self.prefix if self.prefix is not None else f"owner {self.owner}"
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits at which the lock table answers `limit_reached` (or `bad_request` for a single value out of range)."""
+    """Capacity limits of the lock table. Exceeding one gives `limit_reached`, or `bad_request` for a value out of range."""
 
     ttl_ms_min: int = wire.TTL_MS_MIN
-    """Shortest TTL. With less, one short delay of a disk or the network ends the lease. Tests use less."""
+    """Shortest allowed TTL. Below it, a brief disk or network delay would expire the lease."""
     ttl_ms_max: int = wire.TTL_MS_MAX
-    """Longest TTL. A dead holder blocks its keys for this long at most."""
+    """Longest allowed TTL, and so the longest that a crashed holder can block its keys."""
     wait_ms_max: int = wire.WAIT_MS_MAX
-    """Longest wait of one request. To wait longer, a client repeats the request with the same request id."""
+    """Longest wait of one request. To wait longer, a client retries with the same request id."""
     keys_per_acquire_max: int = wire.KEYS_PER_ACQUIRE_MAX
-    """Keys in one request. Limits the work of one operation."""
+    """Maximum number of keys in one acquire request. Bounds the work of one operation."""
     sessions_max: int = 200_000
-    """Open sessions. Each needs about 0.5 KiB."""
+    """Maximum number of open sessions. Each needs about 0.5 KiB."""
     keys_held_max: int = 1_000_000
-    """Held keys, closed keys and keys that requests wait for, so that no grant can exceed it. Each needs less than 1 KiB."""
+    """Maximum number of keys that are held, closed or waited for. Each needs less than 1 KiB."""
     waiters_max: int = 100_000
-    """Waiting requests for all keys together. Each keeps a connection open."""
+    """Maximum number of waiting requests over all keys. Each keeps a connection open."""
     waiters_per_key_max: int = 10_000
-    """Waiting requests for one key. A longer queue would hide an outage, so further requests are refused at once."""
+    """Maximum number of waiting requests per key. Further requests are refused, since a longer queue would hide an outage."""
     request_ids_per_session_max: int = 10_000
-    """Retained outcomes of a session. Clients that report `settled` (acknowledged up to) need only a few."""
+    """Maximum number of outcomes that a session retains for retries. Clients that acknowledge with `settled` need only a few."""
     previous_max: int = 200_000
-    """Keys whose previous hold is retained. The others lie at or below `previous_horizon`."""
+    """Maximum number of keys whose previous hold is retained. Evicted holds have tokens at or below `previous_horizon`."""
     endings_max: int = 200_000
-    """Retained tokens of ended holds, so that a repeated release gets the same response as the first one."""
+    """Maximum number of ended holds retained, so that a retried release gets the original response."""
     ended_sessions_max: int = 200_000
-    """Retained ids of ended sessions, so that a late request gets `session_expired` and the id is not used again."""
+    """Maximum number of ended session ids retained, so that a late request gets `session_expired` and the id is not reused."""
     done_max: int = 100_000
-    """Done records, and attempts of `once` that are running or in doubt. At the limit new ones are refused; none is dropped."""
+    """Maximum number of done records plus running or in-doubt `once` attempts. Further ones are refused; none is evicted."""
     done_bytes_max: int = 64 * 1024 * 1024
-    """All results of done records together, in UTF-8. A running attempt of `once` reserves 4,096 bytes."""
+    """Maximum total size of stored results, in UTF-8 bytes. A running `once` attempt reserves 4,096 bytes."""
     checkpoints_max: int = 100_000
-    """Keys with a checkpoint. Those of failed holds are evicted to make room."""
+    """Maximum number of keys with a checkpoint. Checkpoints of failed holds are evicted to make room."""
     checkpoint_bytes_max: int = 64 * 1024 * 1024
-    """All checkpoints together, in UTF-8."""
+    """Maximum total size of checkpoints, in UTF-8 bytes."""
     trail_blocks_max: int = 256
-    """Blocks of 256 events in the event log: the last 65,000 events, or fewer with long keys."""
+    """Maximum number of 256-event blocks in the event log. The default keeps about 65,000 events, or fewer with long keys."""
     trail_bytes_max: int = 32 * 1024 * 1024
-    """All blocks of the event log together. The oldest blocks are dropped."""
+    """Maximum size of the event log in bytes. The oldest blocks are dropped."""
     quotas: tuple[Quota, ...] = ()
-    """Checked in this order; the first that is exhausted is named in the refusal."""
+    """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
 
 
 LATER: Final[frozenset[str]] = frozenset()
-"""Limits that came after the first release. A version that does not know one acts as if it had its default, so it is in the
-digest only where it has another value: nodes of adjacent versions agree unless it is set."""
+"""The names of limits that older versions do not have.
+
+Such a limit enters the digest only if it differs from its default, so adjacent versions agree unless it is set.
+"""
 
 
 def digest(limits: Limits) -> bytes:
-    """Equal on nodes that make the same decisions for the same log, whatever their versions. Nodes with different digests refuse
-    each other."""
+    """Return a version-independent hash of the limits. Nodes with different hashes refuse to connect to each other."""
     defaults = dataclasses.asdict(Limits())
     values = dataclasses.asdict(limits)
     told = {

@@ -1,7 +1,7 @@
-"""The replicated lock table: `apply(entry)` in, outcomes out. All replicas that apply the same log are in the same state.
+"""The state machine of the lock table: replicas that apply the same log entries reach the same state.
 
-Rule: pure and total. No clock, no randomness, no I/O; nothing raises; entries say how much time has passed. Order within one
-entry:
+Invariant: pure and total. No clock, no randomness, no I/O; nothing raises; entries say how much time has passed. Order within
+one entry:
 
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
 1. **Time.** `elapsed_ms`, at most 500, counts only if the previous entry had the same term.
@@ -92,17 +92,17 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, Out], Steps | None]]] =
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Present numbers, and totals since the cluster began (`*_total`)."""
+    """Lock table statistics: current counts, and `*_total` counters since the cluster was created."""
 
     sessions: int
     holds: int
     keys: int
-    """Keys that are held."""
+    """The number of held keys."""
     waiters: int
     delayed: int
     in_doubt: int
     done: int
-    """Closed keys, by what closes them."""
+    """The number of keys whose work is completed and whose result is stored."""
     checkpoints: int
     previous: int
     ended_sessions: int
@@ -111,31 +111,35 @@ class Counts:
     grants_total: int
     releases_total: int
     expired_total: int
-    """Holds that ended because their session expired."""
+    """The number of holds that ended because their session expired."""
     sessions_expired_total: int
     wait_timeouts_total: int
     forced_total: int
     deadlocks_total: int
     revision: int
-    """Of the last record of the event log."""
+    """The revision of the newest event in the event log."""
     attempts: int = 0
-    """Attempts that are held or in doubt. They count towards `done_max`."""
+    """The number of `once` attempts that are running or in doubt. They count towards `done_max`."""
     done_bytes: int = 0
     """Bytes of stored results, and those reserved for held attempts."""
 
 
 class Machine:
+    """The deterministic lock state machine, which applies log entries and answers read-only queries."""
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 -- frozen
         self.state = State(limits)
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
-        """Advance by one log entry. Outcomes are in the order of the changes; each has the origin that gets it."""
+        """Apply one log entry and return its outcomes in order, each with the origin that receives it."""
         out: Out = []
         finish(self.applying(entry, out))
         return out
 
     def applying(self, entry: Entry, out: list[tuple[Origin, Outcome]]) -> Steps:
-        """The same in steps of some microseconds: `out` gets the outcomes. Nothing may read the machine before the last step."""
+        """Apply one log entry in steps of a few microseconds, appending outcomes to `out`.
+
+        The machine must not be read until the iterator is exhausted.
+        """
         state = self.state
         if entry.level > state.level:
             state.level = entry.level
@@ -149,7 +153,7 @@ class Machine:
             yield
         for origin, operation in ordinary.applying(state, rest, out):
             if state.level < levels.HIGHEST and levels.needed(operation) > state.level:
-                # As an older version, which does not know it.
+                # Refuse the operation exactly as an older version would.
                 rules.malformed(state, origin, Malformed("unknown operation"), out)
                 continue
             steps = HANDLERS[type(operation)](state, origin, operation, out)
@@ -161,7 +165,10 @@ class Machine:
         deadlines.sweep()
 
     def _advance_time(self, entry: Entry) -> None:
-        """Two leaders may both have measured the same stretch of time, so a new leader's first stamp is not counted."""
+        """Advance cluster time by the entry's elapsed time.
+
+        The first entry of a term does not count, because two leaders may have measured the same interval.
+        """
         state = self.state
         elapsed_ms = entry.elapsed_ms
         if entry.term != state.last_term:
@@ -173,7 +180,10 @@ class Machine:
     def _admit_and_renew(
         self, entry: Entry, out: Out
     ) -> tuple[Sequence[tuple[Origin, Operation]], Sequence[Origin]]:
-        """Steps 2 and 3 of the order; returns the operations of step 6, and the newer boots of step 4."""
+        """Filter out duplicate and out-of-order operations, and apply session renewals.
+
+        Returns the remaining operations, and the origins that reveal a node restart.
+        """
         state = self.state
         if ordinary.admit(state, entry.operations):
             return entry.operations, ()
@@ -197,43 +207,46 @@ class Machine:
 
     @property
     def cluster_time_ms(self) -> int:
+        """The replicated clock: the sum of the elapsed milliseconds in all applied entries."""
         return self.state.cluster_time_ms
 
     @property
     def level(self) -> int:
-        """The format level of the log so far."""
+        """The highest format level among the applied entries."""
         return self.state.level
 
     @property
     def last_token(self) -> int:
+        """The highest fencing token issued so far."""
         return self.state.last_token
 
     @property
     def has_deadlines(self) -> bool:
-        """Whether time must advance: every session has a lease, or a waiter with a deadline; some closures have one."""
+        """Whether a session, waiter or closed key can expire, so that cluster time must keep advancing."""
         closed = self.state.tally.closed
         return bool(self.state.sessions) or closed["delay"] > 0 or closed["done"] > 0
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """When something may end, in cluster time; it may have been renewed since. None: nothing ends by itself."""
+        """The earliest cluster time at which something may expire, or None. A renewal may have made it stale."""
         first = self.state.deadlines.heap.first()
         return None if first is None else first[0]
 
     @property
     def event_log(self) -> EventLog:
+        """The log of recent lock events."""
         return self.state.event_log
 
     def lock(self, key: str, shown_max: int | None = None) -> LockView:
-        """One key as others may see it; without holders and waiters when it is not in use. `shown_max`: of each; None: all."""
+        """Return the state of one key, listing at most `shown_max` holders and waiters each (None: all)."""
         return views.lock_view(self.state, key, shown_max)
 
     def locks(
         self, prefix: str, after: str | None, limit: int
     ) -> tuple[list[LockView], str | None]:
-        """A page of keys in use, sorted by their bytes. The second value continues the list (`after`), None at its end.
+        """Return a sorted page of keys in use, and the cursor for the next page or None.
 
-        Looks at every key in use in one go; a node, which must not, steps through a `Scan` itself.
+        This scans all keys without pausing. A node must step through a `Scan` instead.
         """
         scan = self._scanned(Scan(IN_USE, (prefix,), after, limit))
         return [self.lock(key) for key in scan.keys], scan.following
@@ -241,7 +254,7 @@ class Machine:
     def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
-        """A page of closed keys (`by` None: whatever closes them), as `locks`."""
+        """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
         scan = self._scanned(Scan(closed_by(by), (prefix,), after, limit))
         return [self.closure(key) for key in scan.keys], scan.following
 
@@ -251,28 +264,31 @@ class Machine:
         return scan
 
     def closure(self, key: str) -> ClosedView:
-        """Of a key that is closed."""
+        """Return the view of a closed key."""
         return closed_view(self.state, self.state.closures[key])
 
     def explain(self, key: str, shown_max: int | None = None) -> Explanation:
-        """One key, who waits for whom, and how long its latest grants have taken. Reads a part of the event log: for people.
-        `shown_max`: as in `lock`."""
+        """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
+
+        This reads part of the event log and is meant for diagnosis. `shown_max` limits the holders and waiters listed.
+        """
         return views.explanation(self.state, key, shown_max)
 
     def is_current(self, key: str, token: int) -> bool:
+        """Return whether `token` currently holds `key`."""
         return any(hold.token == token for hold in holds_on(self.state, key))
 
     def last_sequence(self, node: str, boot: int) -> int:
-        """The last operation of this boot of the node that took part; 0: none."""
+        """Return the sequence number of the last operation applied from this boot of a node, or 0."""
         last = self.state.origins.last.get(node)
         return last[1] if last is not None and last[0] == boot else 0
 
     def is_waiting(self, origin: Origin) -> bool:
-        """Whether a waiter is attached to this operation: its outcome is still to come."""
+        """Return whether the acquire from `origin` is still queued."""
         return origin in self.state.attachments
 
     def attachments_without_request_id(self, nodes: frozenset[str], limit: int) -> list[Origin]:
-        """The first waiters at these nodes without a request id, so that no caller can repeat their requests."""
+        """Return the origins of up to `limit` waiters from `nodes` that have no request id and so cannot be retried."""
         found = (
             waiter.attachment
             for waiter in self.state.waiters.values()
@@ -282,21 +298,21 @@ class Machine:
 
     @property
     def losses(self) -> int:
-        """How many sessions and holds ended against their holders' will. If it has grown, their clients need a message."""
+        """The total of expired sessions and force-released holds. An increase means that clients need to be notified."""
         totals = self.state.totals
         return totals.expired_sessions + totals.forced_holds
 
     def has_ended(self, session: str) -> bool:
-        """Whether it was open and has ended. False also if it is not known (yet), or its record was dropped."""
+        """Return whether a session is recorded as ended. Unknown and evicted sessions give False."""
         return session in self.state.history.ended_sessions
 
     def forced_of(self, session: str) -> tuple[int, ...]:
-        """Tokens of its holds that an operator ended, and that its client has not released."""
+        """Return the force-released tokens of a session that its client has not yet acknowledged by releasing them."""
         record = self.state.sessions.get(session)
         return () if record is None or record.forced is None else tuple(record.forced)
 
     def knows_request(self, session: str, request_id: int | str) -> bool:
-        """Whether there was an acquire with this request id: repeats are accepted when new requests are not."""
+        """Return whether a session has stored this request id, so that a retry can be admitted under overload."""
         record = self.state.sessions.get(session)
         return (
             record is not None
@@ -305,18 +321,19 @@ class Machine:
         )
 
     def session_owner(self, session: str) -> str | None:
-        """The owner of an open session, for quotas."""
+        """Return the owner of an open session, or None."""
         record = self.state.sessions.get(session)
         return None if record is None else record.owner
 
     def implicit_hold(self, session: str, keys: tuple[str, ...]) -> int | None:
-        """The token by which an implicit session holds exactly these keys."""
+        """Return the token with which an implicit session holds exactly `keys`, or None."""
         record = self.state.sessions.get(session)
         if record is None or not record.implicit:
             return None
         return next((hold.token for hold in record.holds.values() if hold.keys == keys), None)
 
     def counts(self) -> Counts:
+        """Return the current statistics of the lock table."""
         state = self.state
         totals = state.totals
         return Counts(
@@ -347,15 +364,16 @@ class Machine:
     # --- the whole state ----------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
+        """Serialize the whole state."""
         return snapshot.encode_state(self.state)
 
     def state_hash(self) -> bytes:
-        """Equal on replicas that applied the same log, whether by replay or from a snapshot."""
+        """Return a hash of the state, which is equal on all replicas that have applied the same log."""
         return hashlib.blake2b(self.snapshot(), digest_size=32).digest()
 
     @classmethod
     def restore(cls, data: bytes, limits: Limits = Limits()) -> Machine:  # noqa: B008 -- frozen
-        """The machine that wrote this snapshot. Raises `SnapshotUnreadable` if these bytes are none."""
+        """Build a machine from a snapshot, or raise `SnapshotUnreadable`."""
         steps = cls.restoring(data, limits)
         while True:
             try:
@@ -366,7 +384,7 @@ class Machine:
 
     @classmethod
     def restoring(cls, data: bytes, limits: Limits) -> Generator[None, None, Machine]:
-        """The same in steps of a few milliseconds; the machine is the value of the generator's end."""
+        """Build a machine from a snapshot in steps of a few milliseconds. The generator returns the machine."""
         machine = cls(limits)
         machine.state = yield from snapshot.decode_state(data, limits)
         return machine

@@ -1,4 +1,4 @@
-"""The operations of the lock table, and the envelope in which they travel. Plain values without behaviour.
+"""The operations of the lock table and the log entry that carries them, as immutable values.
 
 Each operation has an origin as its address. So it acts once, however often it is forwarded, and the node whose caller waits finds
 the outcome when it applies the entry.
@@ -16,10 +16,10 @@ from msgspec import Meta, Struct
 from holdfast.table.values import Value
 
 INTEGER_64_MAX: Final = 2**63 - 1
-"""Larger integers are refused when they are decoded, so that arithmetic stays fast."""
+"""The largest integer accepted in an operation, which keeps arithmetic fast."""
 
 REASON_CHARS_MAX: Final = 200
-"""A reason is for people, so a longer one is cut off."""
+"""The length to which the error text of a malformed operation is truncated."""
 
 Integer = Annotated[int, Meta(ge=-INTEGER_64_MAX, le=INTEGER_64_MAX)]
 
@@ -29,11 +29,16 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 
 
 class _Travels(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """`gc=False`: it holds strings, integers and tuples of them, so it is never a part of a circle."""
+    """The base of structs that are encoded as msgpack arrays in the log.
+
+    `gc=False` is safe because they contain only strings, integers and tuples, and cannot form reference cycles.
+    """
 
 
 class Attempt(_Travels, frozen=True):
-    """Marks a hold as an attempt at the work of `key`, its first key. An attempt that ends without a result leaves `key` in doubt.
+    """The marker of a hold that makes a `once` attempt at the work of `key`, the hold's first key.
+
+    An attempt that ends without a result leaves `key` in doubt.
 
     `digest` identifies the arguments of the work. `recover` lets the request take over a key that an attempt left in doubt.
     """
@@ -44,12 +49,15 @@ class Attempt(_Travels, frozen=True):
 
 
 class Terms(_Travels, frozen=True):
-    """The terms of a hold; part of the request, stored with waiter and hold.
+    """The options of a lock request, stored with its waiter and its hold.
 
-    `mode` shared without `limit`: any number of shared holds at once. With `limit`: a semaphore of so many permits; while the key
-    is in use, its limit belongs to it, and a request with another one (or none) is a conflict. `on_unclean`: what becomes of the
-    keys when its holder does not end the hold itself: open at once, closed for `delay_ms`, or closed until an operator resolves
-    it. `require_clean`: this request is refused rather than granted on a key whose last hold ended uncleanly.
+    Attributes:
+        mode: Exclusive, or shared with other holders.
+        limit: The number of permits of a shared hold (a semaphore). All requests for a key in use must give the same limit.
+        on_unclean: Whether an unclean end leaves the keys open, closed for `delay_ms`, or closed until resolved.
+        delay_ms: How long `on_unclean="delay"` closes the keys.
+        require_clean: Refuse this request if the last hold of a key ended uncleanly.
+        attempt: Set if the hold is a `once` attempt.
     """
 
     mode: Mode = "exclusive"
@@ -61,11 +69,11 @@ class Terms(_Travels, frozen=True):
 
 
 PLAIN: Final = Terms()
-"""An exclusive lock and nothing else: what almost every request asks for, compared by identity where it saves time."""
+"""The default terms: an exclusive lock without options. Hot paths compare against it by identity."""
 
 
 class Origin(NamedTuple):
-    """Where an operation entered the cluster. `sequence` counts 1, 2, 3, ... within one boot of one node, without gaps."""
+    """The unique id of an operation: the node that received it, that node's boot number, and a gapless sequence from 1."""
 
     node: str
     boot: int
@@ -73,24 +81,29 @@ class Origin(NamedTuple):
 
 
 class OpenSession(_Travels, tag=1, frozen=True):
+    """An operation that opens a session with a lease of `ttl_ms`."""
     session: str
     ttl_ms: Integer
     owner: str | None = None
 
 
 class RenewSession(_Travels, tag=2, frozen=True):
+    """An operation that restarts the lease of a session."""
     session: str
 
 
 class CloseSession(_Travels, tag=3, frozen=True):
+    """An operation that ends a session, releasing its holds and cancelling its waits."""
     session: str
 
 
 class Acquire(_Travels, tag=4, frozen=True):
-    """Ask for holds on all of `keys` or none, on these `terms`. `ttl_ms` set: `session` names an implicit session that is made
-    for this request (its lease starts at the grant). `ttl_ms` None: `session` must be open. `request_id` None: the request cannot
-    be repeated. `settled`: integer request ids at or below it are never executed again in this session. `context` names one task
-    or thread of the session: a wait that would close a circle of such tasks is refused as a deadlock."""
+    """An operation that acquires all of `keys` or none.
+
+    With `ttl_ms`, it creates `session` as an implicit session whose lease starts at the grant; otherwise the session must be
+    open. `request_id` makes retries idempotent. Integer request ids at or below `settled` are never executed again. `context`
+    names a task or thread of the session, for deadlock detection.
+    """
 
     keys: tuple[str, ...]
     session: str
@@ -104,12 +117,13 @@ class Acquire(_Travels, tag=4, frozen=True):
 
 
 class Release(_Travels, tag=5, frozen=True):
+    """An operation that releases the hold with the given token."""
     session: str
     token: Integer
 
 
 class ReleaseWithOutcome(Release, tag=17, frozen=True):
-    """Releases a hold and reports what became of its work.
+    """A release that also reports the outcome of the work done under the lock.
 
     `failed`: the work is unfinished, so the checkpoint stays. `unclean`: the same, and `on_unclean` and `require_clean` apply.
     `no_effect`: a clean end, which also deletes an attempt and the doubt that it inherited. `unused`: the work never started, so
@@ -120,7 +134,7 @@ class ReleaseWithOutcome(Release, tag=17, frozen=True):
 
 
 class Complete(_Travels, tag=10, frozen=True):
-    """End the hold and store `result` as the response to requests for its keys within `retain_ms`."""
+    """An operation that ends a hold and stores `result` as the response to requests for its keys for `retain_ms`."""
 
     session: str
     token: Integer
@@ -129,14 +143,16 @@ class Complete(_Travels, tag=10, frozen=True):
 
 
 class CompleteKeys(Complete, tag=18, frozen=True):
-    """Completes only `keys`, and releases the other keys of the hold."""
+    """A `Complete` that marks only `keys` as done and releases the other keys of the hold."""
 
     keys: tuple[str, ...]
 
 
 class Checkpoint(_Travels, tag=11, frozen=True):
-    """Store the progress of the holder. The checkpoint stays with the keys until one of their holds ends cleanly. `number` counts
-    the checkpoints of one hold: one that is not above the last is late, and changes nothing."""
+    """An operation that stores a holder's progress until a hold of its keys ends cleanly.
+
+    `number` orders the checkpoints of one hold. A checkpoint whose number is not above the stored one is ignored.
+    """
 
     session: str
     token: Integer
@@ -145,7 +161,7 @@ class Checkpoint(_Travels, tag=11, frozen=True):
 
 
 class ForceRelease(_Travels, tag=12, frozen=True):
-    """An operator ends the holds of `key`. `token` set: only if that one is (or was, by force) the hold of it."""
+    """An operator's request to end the holds of `key`. With `token`, it applies only if that token holds the key."""
 
     key: str
     token: Integer | None
@@ -154,14 +170,17 @@ class ForceRelease(_Travels, tag=12, frozen=True):
 
 
 class ForceReleaseWithin(ForceRelease, tag=14, frozen=True):
-    """The same by an operator whose right covers keys that begin with one of `prefixes`. If a hold has any other key, nothing
-    ends. The prefixes are in the log, because a hold may begin between a check and the release."""
+    """A force-release by an operator who is authorized only for keys under `prefixes`.
+
+    Nothing is released if a hold has any other key. The prefixes are in the log because a hold may begin between an
+    authorization check and the release.
+    """
 
     prefixes: tuple[str, ...]
 
 
 class Resolve(_Travels, tag=13, frozen=True):
-    """An operator opens a key that was closed by the hold of `token`: in doubt, delayed, or done."""
+    """An operator's request to reopen a key that the hold `token` left in doubt, delayed or done."""
 
     key: str
     token: Integer
@@ -170,15 +189,17 @@ class Resolve(_Travels, tag=13, frozen=True):
 
 
 class ResolveDone(Resolve, tag=19, frozen=True):
-    """Marks the work of the hold `token` as done, and stores `result` for `retain_ms`."""
+    """An operator's request to mark the work of the hold `token` as done, storing `result` for `retain_ms`."""
 
     result: str
     retain_ms: Integer
 
 
 class SetLease(_Travels, tag=15, frozen=True):
-    """The lease of a hold that has a session of its own lasts `ttl_ms` from now on. `deadline_ms` set: only if it still ends at
-    this cluster time, which is what the caller has read."""
+    """An operation that resets the lease of an implicit session to `ttl_ms` from now.
+
+    With `deadline_ms`, it is a compare-and-set: it applies only if the lease still ends at that cluster time.
+    """
 
     session: str
     token: Integer
@@ -187,8 +208,7 @@ class SetLease(_Travels, tag=15, frozen=True):
 
 
 class ReplaceHold(_Travels, tag=16, frozen=True):
-    """The hold of `token`, which has a session of its own, ends, and in the same moment another one of its keys begins, in a new
-    session `successor`."""
+    """An operation that atomically transfers a hold's keys from its implicit session to the new session `successor`."""
 
     session: str
     token: Integer
@@ -199,15 +219,17 @@ class ReplaceHold(_Travels, tag=16, frozen=True):
 
 
 class Cancel(_Travels, tag=6, frozen=True):
-    """The client gives up the acquire with this request id: its waiter is removed, its hold (if it was granted) is released."""
+    """An operation that abandons an acquire: its waiter is removed or, if already granted, its hold is released."""
 
     session: str
     request_id: Integer | str
 
 
 class Withdraw(_Travels, tag=7, frozen=True):
-    """A node reports that the caller of this origin has disconnected: removes the waiter that is still attached there, and
-    nothing else. The waiter's own origin gets `Withdrawn` too. Its request id (if it had one) can be used again."""
+    """An operation that removes the waiter of a caller that has disconnected.
+
+    The waiter's origin also receives `Withdrawn`, and its request id can be reused.
+    """
 
     node: str
     boot: Integer
@@ -215,11 +237,11 @@ class Withdraw(_Travels, tag=7, frozen=True):
 
 
 class Barrier(_Travels, tag=8, frozen=True):
-    """Changes nothing; its outcome tells its node that everything acknowledged before is applied (a linearizable read follows)."""
+    """A no-op for linearizable reads: once it is applied, so is everything that was acknowledged before it."""
 
 
 class Malformed(_Travels, tag=9, frozen=True):
-    """What the codec makes of an operation that it cannot read; the machine refuses it."""
+    """The placeholder for an operation that could not be decoded. The machine refuses it."""
 
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
 
@@ -248,13 +270,12 @@ Operation = (
 
 
 class Entry(Value, frozen=True, gc=False):
-    """One log entry: a batch, stamped by its leader in the step that appended it."""
+    """A log entry: a batch of operations, with the leader's term and the time elapsed since the previous entry."""
 
     term: int
     elapsed_ms: int
     operations: tuple[tuple[Origin, Operation], ...] = ()
     wall_ms: int = 0
-    """What the leader's wall clock said (Unix milliseconds): written into the event log for people, never compared with
-    anything."""
+    """The leader's wall clock in Unix milliseconds, used only for display in the event log."""
     level: int = 1
-    """The format level at which its leader wrote it (`levels.py`)."""
+    """The format level at which the leader wrote the entry."""

@@ -1,7 +1,7 @@
-"""Operations of an operator: end a hold by force, and reopen a closed key or mark it as done.
+"""Handlers for operator interventions: force-releasing a hold, and reopening a closed key or marking it as done.
 
-Rule: as in `rules.py`. The event log records who did it and why. Both name the hold by its token (force may omit it), so that
-neither a repeat nor an operator with an outdated view affects the next holder.
+The contract of `rules.py` applies. The event log records the operator and the reason. Operations name the hold by its token
+(optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from holdfast.table.validation import check_complete, check_intervention
 
 
 def force_release(state: State, origin: Origin, operation: ForceRelease, out: Out) -> Steps | None:
-    """End the holds of a key. The floor is a fresh token: above all of them, below every grant to come."""
+    """Force-release the holds of a key, and issue a floor: a token above those holds and below all future grants."""
     refusal = check_intervention(operation)
     holds = [] if refusal is not None else _holds_meant(state, operation)
     if refusal is None and not holds:
@@ -59,9 +59,11 @@ def _is_within(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
 
 
 def _holds_meant(state: State, operation: ForceRelease) -> list[Hold]:
-    """All holds of the key, if the named one is among them. A shared phase has one fence and ends as a whole, because the floor
-    would exclude the remaining holders. The holds of a semaphore have no fence, so a single one can end. The named hold ends
-    last, so that `previous` describes it."""
+    """Return the holds that a force-release ends: all holds of the key, provided that the named token is among them.
+
+    A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
+    semaphore have no fence, so a single one can end. The named hold ends last, so that `previous` describes it.
+    """
     holds = list(holds_on(state, operation.key))
     named = [hold for hold in holds if hold.token == operation.token]
     if operation.token is None:
@@ -72,9 +74,12 @@ def _holds_meant(state: State, operation: ForceRelease) -> list[Hold]:
 
 
 def _forced_before(state: State, operation: ForceRelease) -> ForceReleased | Refused:
-    """The floor must be the same again. Time 0: token 17 is forced out, floor 18, and the answer is lost. Time 1: 19 is granted
-    (and perhaps released). Time 2: the operator asks again; a new floor of 20 would exclude holder 19, and `not_held` would
-    report a refusal for an operation that took effect."""
+    """Return the original floor for a retried force-release, or `not_held` if the request is not a retry.
+
+    Time 0: token 17 is forced out, floor 18, and the answer is lost. Time 1: 19 is granted (and perhaps released). Time 2: the
+    operator asks again; a new floor of 20 would exclude holder 19, and `not_held` would report a refusal for an operation that
+    took effect.
+    """
     key, token = operation.key, operation.token
     if token is None:
         return not_held(None)
@@ -93,7 +98,7 @@ def _tell(session: Session, hold: Hold) -> None:
 
 
 def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps | None:
-    """An operator has checked it: the key is open, and its last hold counts as resolved."""
+    """Reopen a closed key and mark its last hold as resolved by an operator."""
     refusal = check_intervention(operation)
     if refusal is not None:
         out.append((origin, refusal))
@@ -117,7 +122,7 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps
 
 
 def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out) -> Steps | None:
-    """Store the result that an operator has found. On a key that is already done, correct the result.
+    """Mark a key as done with the result that an operator supplies, or correct the result of a key that is already done.
 
     The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
     """

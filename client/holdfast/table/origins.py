@@ -1,8 +1,8 @@
-"""Which operations act: each (node, boot, sequence) once, without gaps.
+"""Deduplication of operations: each (node, boot, sequence) is applied once, in order.
 
-Rule: an operation is live if it continues the present boot of its node (sequence = last + 1) or begins a newer boot (sequence =
-1). All others are skipped without an outcome: they were seen before, come from an older boot, or follow a gap. After a gap
-nothing acts, because the missing operation could then never act, although its sender relies on the order.
+Invariant: an operation is live if it continues the present boot of its node (sequence = last + 1) or begins a newer boot
+(sequence = 1). All others are skipped without an outcome: they were seen before, come from an older boot, or follow a gap.
+After a gap nothing acts, because the missing operation could then never act, although its sender relies on the order.
 """
 
 from __future__ import annotations
@@ -12,13 +12,17 @@ from holdfast.table.operations import Origin
 
 
 class OriginBook:
+    """The last applied boot and sequence number of each node, for deduplicating operations."""
     __slots__ = ("last",)
 
     def __init__(self) -> None:
         self.last: dict[str, tuple[int, int]] = {}
 
     def admit(self, origin: Origin) -> bool | None:
-        """Advance past this origin if it is live. False: skip. True: live. None: live, and the first of a newer boot."""
+        """Record an operation's origin if it is the next in its node's sequence.
+
+        Returns True if it is next, None if it is the first of a newer boot, and False if the operation must be skipped.
+        """
         node, boot, sequence = origin
         last = self.last.get(node)
         if last == (boot, sequence - 1):

@@ -1,4 +1,4 @@
-"""The outcomes of operations. Plain values without behaviour.
+"""The outcomes of lock table operations, as immutable values.
 
 Every operation gets exactly one final outcome, at its origin. An acquire that waits gets `Queued` first, and its final outcome
 when the wait ends.
@@ -11,7 +11,7 @@ from typing import Final, Literal
 from holdfast.table.values import Value
 
 Ended = Literal["released", "completed", "expired", "forced"]
-"""The holder itself causes the first two: a clean end. After the others the work may be half done."""
+"""How a hold ended. `released` and `completed` are clean; after `expired` or `forced` the work may be half done."""
 
 UNCLEAN: Final[frozenset[Ended]] = frozenset({"expired", "forced"})
 
@@ -19,9 +19,11 @@ ClosedBy = Literal["delay", "in_doubt", "done"]
 
 
 class Previous(Value, frozen=True, gc=False):
-    """The last hold of a key before this one. `floor`: the token that its forced end took, for the resource to know.
-    `resolved`: it ended uncleanly, and an operator has looked into it. `failed`: its holder released it with the work unfinished.
-    `unclean`: whether it counts as an unclean end; None if that follows from `ended`."""
+    """The record of how the previous hold of a key ended.
+
+    `floor` is the token issued by a force-release. `resolved` means that an operator has checked an unclean end. `failed` means
+    that the holder released with its work unfinished. `unclean`, unless None, overrides what `ended` implies.
+    """
 
     token: int
     ended: Ended
@@ -32,7 +34,7 @@ class Previous(Value, frozen=True, gc=False):
 
 
 class Note(Value, frozen=True, gc=False):
-    """The checkpoint of a key, the hold that wrote it, and its number (0: none was given)."""
+    """A stored checkpoint: the token that wrote it, its value, and its number (0 if none was given)."""
 
     token: int
     value: str
@@ -40,7 +42,10 @@ class Note(Value, frozen=True, gc=False):
 
 
 class ClosedView(Value, frozen=True, gc=False):
-    """Why a free key is not granted. `remaining_ms` None: until it is resolved. `result`: of a completed hold."""
+    """A view of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
+
+    `remaining_ms` is None if the key stays closed until resolved. `result` is set for a done key.
+    """
 
     key: str
     by: ClosedBy
@@ -51,8 +56,10 @@ class ClosedView(Value, frozen=True, gc=False):
 
 
 class Blocked(Value, frozen=True, gc=False):
-    """One step of a circle: `session` waits in `context` for `key`, which the next one holds under `token`; None: the next one
-    stands before it in the queue of `key`."""
+    """One edge of a deadlock cycle: a task that waits for `key`.
+
+    The next task in the cycle holds the key with `token` or, if `token` is None, is queued ahead.
+    """
 
     session: str
     context: str | None
@@ -62,7 +69,7 @@ class Blocked(Value, frozen=True, gc=False):
 
 
 class Holder(Value, frozen=True, gc=False):
-    """A hold as others may see it. `session` is a secret: the HTTP layer turns it into a `session_ref`."""
+    """A read-only view of a hold. `session` is a secret, which the HTTP layer replaces with a `session_ref`."""
 
     token: int
     session: str
@@ -72,10 +79,11 @@ class Holder(Value, frozen=True, gc=False):
     limit: int | None = None
     context: str | None = None
     held_ms: int = 0
-    """Since the grant, in cluster time."""
+    """Milliseconds of cluster time since the grant."""
 
 
 class WaiterView(Value, frozen=True, gc=False):
+    """A read-only view of a queued acquire request."""
     session: str
     owner: str | None
     keys: tuple[str, ...]
@@ -87,7 +95,10 @@ class WaiterView(Value, frozen=True, gc=False):
 
 
 class LockView(Value, frozen=True, gc=False):
-    """`closed`, `checkpoint`, `previous`: None where there is none (remembered). `more_*`: that there are besides those listed."""
+    """A read-only view of one key: its holders, waiters, closure, checkpoint and previous hold.
+
+    `more_holders` and `more_waiters` count those omitted from the lists.
+    """
 
     key: str
     holders: tuple[Holder, ...]
@@ -100,7 +111,7 @@ class LockView(Value, frozen=True, gc=False):
 
 
 class Blocker(Value, frozen=True, gc=False):
-    """A hold that must end before a waiter is granted, and the key on which it stands in the way."""
+    """A hold that blocks a waiter, and the key on which they conflict."""
 
     key: str
     token: int
@@ -110,7 +121,7 @@ class Blocker(Value, frozen=True, gc=False):
 
 
 class Durations(Value, frozen=True, gc=False):
-    """Over the grants of a key in the event log: the median (the lower one) and the longest, in milliseconds."""
+    """The count, lower median and maximum of a key's recent wait or hold times, in milliseconds."""
 
     count: int
     median_ms: int
@@ -118,8 +129,10 @@ class Durations(Value, frozen=True, gc=False):
 
 
 class Explanation(Value, frozen=True, gc=False):
-    """`blockers`: for each waiter of `lock`, in its order. `waited`, `held`: how long grants took to come, and lasted; counted
-    from revision `since` of the event log."""
+    """A diagnosis of one key: its state, the holds that block each waiter, and recent wait and hold times.
+
+    `blockers` is parallel to `lock.waiters`. The times cover the event log from revision `since`.
+    """
 
     lock: LockView
     blockers: tuple[tuple[Blocker, ...], ...]
@@ -129,28 +142,33 @@ class Explanation(Value, frozen=True, gc=False):
 
 
 class SessionOpened(Value, frozen=True, gc=False):
+    """The outcome of opening a session."""
     session: str
     ttl_ms: int
     remaining_ms: int
-    created: bool  # False: it was open already, under the same ttl
+    created: bool  # False if the session was already open with the same TTL
 
 
 class Renewed(Value, frozen=True, gc=False):
-    """`forced`: tokens of holds that an operator ended; repeated until the client releases them."""
+    """The outcome of renewing a lease. `forced` lists force-released tokens until the client releases them."""
 
     remaining_ms: int
     forced: tuple[int, ...] = ()
 
 
 class Closed(Value, frozen=True, gc=False):
+    """The outcome of closing a session, with the tokens that it released."""
     released: tuple[int, ...]
 
 
 class Granted(Value, frozen=True, gc=False):
-    """`previous`: per key in the order of `keys`; None where no earlier hold is remembered. Everything up to
-    `previous_horizon` (a token) may have been forgotten. `fence`: of an exclusive hold its token; of a shared one the token that
-    opened the shared phase of the key (of several keys: one for each, in order); None with a limit. `checkpoints`: per key;
-    empty if no key has one. `recovering`: the token of the attempt whose doubt this one has taken over."""
+    """The outcome of a successful acquire.
+
+    `fence` is the token itself for an exclusive hold, the token that opened each key's shared phase for a shared hold, and None
+    for a semaphore. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one. Previous
+    holds up to the token `previous_horizon` may have been evicted. `recovering` is the token of the in-doubt attempt taken
+    over.
+    """
 
     token: int
     fence: int | tuple[int, ...] | None
@@ -166,63 +184,69 @@ class Granted(Value, frozen=True, gc=False):
 
 
 class Queued(Value, frozen=True, gc=False):
-    """Not final. `position` counts from 0, over the longest queue that it stands in."""
+    """The interim outcome of an acquire that must wait, with its zero-based position in its longest queue."""
 
     position: int
 
 
 class Released(Value, frozen=True, gc=False):
+    """The outcome of a successful release."""
     token: int
 
 
 class Completed(Value, frozen=True, gc=False):
-    """`remaining_ms`: for how long the result is still stored; 0: it has been dropped since."""
+    """The outcome of completing a hold, with the remaining retention time of the result (0 if already dropped)."""
 
     token: int
     remaining_ms: int
 
 
 class Checkpointed(Value, frozen=True, gc=False):
+    """The outcome of storing a checkpoint."""
     token: int
 
 
 class ForceReleased(Value, frozen=True, gc=False):
-    """`floor`: a fresh token, above every one that was ended and below every grant to come: what the resource must know."""
+    """The outcome of a force-release. `floor` is a fencing token above all ended holds and below all future grants."""
 
     tokens: tuple[int, ...]
     floor: int
 
 
 class Resolved(Value, frozen=True, gc=False):
-    """`resolved` False: the key is not closed under that token."""
+    """The outcome of resolving a key. `resolved` is False if the given token had not closed the key."""
 
     resolved: bool
 
 
 class Cancelled(Value, frozen=True, gc=False):
-    """`released`: the token of a hold that the cancel ended, None if there was none."""
+    """The outcome of cancelling an acquire. `released` is the token of the hold that this ended, if any."""
 
     released: int | None
 
 
 class Withdrawn(Value, frozen=True, gc=False):
-    """The outcome of a Withdraw, and also the final one of the waiter that it took away: its caller had disconnected, or its node
-    counted as dead."""
+    """The outcome of removing a disconnected caller's waiter, sent to both the `Withdraw` and the waiter."""
 
     removed: bool
 
 
 class Passed(Value, frozen=True, gc=False):
-    """The outcome of a Barrier."""
+    """The outcome of a read barrier: all earlier operations have been applied."""
 
 
 class Detached(Value, frozen=True, gc=False):
-    """Final, for the older caller of an acquire that still waits: another caller took the wait over under the same request id.
-    The older caller's outcome is unknown to it."""
+    """The final outcome for a waiting caller whose request was taken over by a retry with the same request id.
+
+    The first caller does not learn whether the lock is granted.
+    """
 
 
 class Refused(Value, frozen=True, gc=False):
-    """Definite: took no effect and never will. `code` is a wire `Code` value. `more_holders`: that there are besides `holders`."""
+    """The outcome of an operation that was rejected and will never take effect.
+
+    `code` is a wire `Code` value. `more_holders` counts the holders omitted from `holders`.
+    """
 
     code: str
     detail: str
@@ -237,7 +261,7 @@ class Refused(Value, frozen=True, gc=False):
 
 
 class Overloaded(Refused, frozen=True, gc=False):
-    """This node refuses before anything is proposed to the log. Retry after `retry_after_ms`."""
+    """A refusal by an overloaded node, made before the operation reaches the log. Retry after `retry_after_ms`."""
 
     retry_after_ms: int = 0
 

@@ -1,7 +1,6 @@
-"""Primitives as bytes and back (msgpack), in the same way everywhere in the lock table.
+"""The msgpack encoding of primitives that the whole lock table shares.
 
-Rule: total in both directions for everything that the table stores. Text that UTF-8 cannot encode is passed on unchanged, and
-refused where it matters.
+Everything that the table stores round-trips. Lone surrogates pass through unchanged, and validation rejects them later.
 """
 
 from __future__ import annotations
@@ -15,11 +14,14 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Unreadable(ValueError):
-    """These bytes or primitives are not what was expected."""
+    """The data is not valid msgpack or does not have the expected structure."""
 
 
 def pack(value: object) -> bytes:
-    """msgspec writes the bytes that msgpack writes, in a fifth of the time; text that UTF-8 cannot carry it does not write."""
+    """Encode a value as msgpack.
+
+    msgspec is five times as fast as the msgpack library and writes the same bytes, but rejects lone surrogates.
+    """
     try:
         return _encode(value)
     except UnicodeEncodeError:
@@ -28,15 +30,15 @@ def pack(value: object) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    """Raises `Unreadable` for whatever is not one complete msgpack value."""
+    """Decode exactly one msgpack value, or raise `Unreadable`."""
     try:
         return msgpack.unpackb(data, unicode_errors="surrogatepass", ext_hook=_no_extension)
     except (msgpack.UnpackException, ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise Unreadable(f"not msgpack: {error}") from error
+        raise Unreadable(f"invalid msgpack data: {error}") from error
 
 
 def stream(data: bytes) -> msgpack.Unpacker:
-    """To read one value piece by piece, under the rules of `unpack`. What is no msgpack raises UnpackException, ValueError, ..."""
+    """Return an incremental msgpack decoder for `data`. Invalid input raises the msgpack library's own exceptions."""
     unpacker = msgpack.Unpacker(
         max_buffer_size=max(len(data), 1),
         unicode_errors="surrogatepass",
@@ -47,4 +49,4 @@ def stream(data: bytes) -> msgpack.Unpacker:
 
 
 def _no_extension(code: int, _data: bytes) -> object:
-    raise Unreadable(f"extension type {code}")
+    raise Unreadable(f"unsupported msgpack extension type {code}")

@@ -1,8 +1,7 @@
-"""What each tenant may use of the cluster, and how much of it is used.
+"""Accounting and enforcement of per-tenant quotas.
 
-Rule: the counts follow the records (`count_*` is called wherever a record is linked or removed), and the limit is checked once,
-when a request arrives. Without quotas nothing here is called. This module does not know callers, only key prefixes and owner
-names.
+The `count_*` functions must be called wherever a record is added or removed. A quota is checked once, when a request arrives.
+Nothing here runs unless quotas are configured.
 """
 
 from __future__ import annotations
@@ -15,23 +14,26 @@ from holdfast.table.state import State
 
 
 def count_session(state: State, session: Session, by: int) -> None:
+    """Add a session to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         if quota.owner is not None and quota.owner == session.owner and not session.implicit:
             state.tally.quota_sessions[index] += by
 
 
 def count_hold(state: State, hold: Hold, by: int) -> None:
+    """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         state.tally.quota_holds[index] += by * _share(quota, hold.keys, hold.owner)
 
 
 def count_waiter(state: State, waiter: Waiter, by: int) -> None:
+    """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         state.tally.quota_waiters[index] += by * _share(quota, waiter.keys, waiter.owner)
 
 
 def counted_again(state: State) -> tuple[list[int], list[int], list[int]]:
-    """Sessions, holds and waiters of each quota, from the records themselves: what the counts must be."""
+    """Recount the sessions, holds and waiters of each quota from the records, to verify the cached counts."""
     holds, waiters = state.holds.values(), state.waiters.values()
     sessions = [each for each in state.sessions.values() if not each.implicit]
     found = state.limits.quotas
@@ -43,6 +45,7 @@ def counted_again(state: State) -> tuple[list[int], list[int], list[int]]:
 
 
 def no_more_sessions(state: State, owner: str | None) -> Refused | None:
+    """Return a refusal if another session of `owner` would exceed a quota, or None."""
     for quota, used in zip(state.limits.quotas, state.tally.quota_sessions, strict=True):
         is_meant = quota.owner is not None and quota.owner == owner
         if is_meant and quota.sessions is not None and used >= quota.sessions:
@@ -53,7 +56,7 @@ def no_more_sessions(state: State, owner: str | None) -> Refused | None:
 def no_more_keys(
     state: State, keys: tuple[str, ...], owner: str | None, *, waiting: bool
 ) -> Refused | None:
-    """Whether one more hold (or waiter) of these keys exceeds a quota."""
+    """Return a refusal if holding, or waiting for, these keys would exceed a quota, or None."""
     tally = state.tally
     used_by_quota = tally.quota_waiters if waiting else tally.quota_holds
     for quota, used in zip(state.limits.quotas, used_by_quota, strict=True):
@@ -66,7 +69,7 @@ def no_more_keys(
 
 
 def _share(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:
-    """How many of these keys count."""
+    """Return how many of `keys` count against a quota."""
     if quota.prefix is not None:
         return sum(key.startswith(quota.prefix) for key in keys)
     return len(keys) if quota.owner == owner else 0

@@ -1,4 +1,4 @@
-"""The records of the lock table. Lookups only, no rules.
+"""The mutable records of the lock table: holds, waiters, sessions and closed keys.
 
 Records name each other by id and never by reference to their owner, so they form no cycles that only a garbage collector could
 free. The collector therefore need not visit them (`gc=False`), which would be most of its work at a million locks. Dicts are
@@ -24,8 +24,11 @@ RequestId = int | str
 
 @final
 class Hold(Struct, eq=False, gc=False):
-    """A grant. `ended` stays None while it lasts; an ended hold is kept only by its request. `doubt` is the closure that a
-    recovering attempt has taken over."""
+    """A granted lock on one or more keys.
+
+    `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
+    that a recovering attempt has taken over.
+    """
 
     token: int
     session: str
@@ -40,7 +43,10 @@ class Hold(Struct, eq=False, gc=False):
 
 @final
 class Phase(Struct, eq=False):
-    """The shared holds of a key at the same time, by token. `fence` is the token that opened it; `limit` belongs to the key."""
+    """The concurrent shared holds of one key, by token.
+
+    `fence` is the token of the hold that opened the phase. `limit` is the number of permits of a semaphore.
+    """
 
     fence: int
     limit: int | None
@@ -49,7 +55,10 @@ class Phase(Struct, eq=False):
 
 @final
 class Closure(Struct, eq=False, gc=False):
-    """A free key that is not granted. `deadline_ms` None: until it is resolved. `digest` is set if an attempt closed it."""
+    """The record of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
+
+    `deadline_ms` is None if the key stays closed until resolved. `digest` is set if an attempt closed it.
+    """
 
     key: str
     by: ClosedBy
@@ -63,8 +72,10 @@ class Closure(Struct, eq=False, gc=False):
 
 @final
 class Waiter(Struct, eq=False, gc=False):
-    """A queued acquire. `number` counts over the whole cluster: the order of the log. `attachment` is the origin that gets the
-    outcome."""
+    """A queued acquire request.
+
+    `number` gives its cluster-wide arrival order. `attachment` is the origin that receives the outcome.
+    """
 
     number: int
     session: str
@@ -80,9 +91,9 @@ class Waiter(Struct, eq=False, gc=False):
 
 
 class Request(Struct, eq=False, gc=False):
-    """The outcome of an acquire with a request id: exactly one of `waiter`, `hold`, `refused` is set.
+    """The stored outcome of an acquire, for answering retries. Exactly one of `waiter`, `hold` and `refused` is set.
 
-    `fingerprint` None: it was cancelled before it was ever seen, so any body under this id is refused.
+    `fingerprint` is None if the request was cancelled before it arrived; any request with that id is then refused.
     """
 
     fingerprint: Fingerprint | None
@@ -95,14 +106,16 @@ class Request(Struct, eq=False, gc=False):
 
 
 def granted_request(fingerprint: Fingerprint | None, hold: Hold, granted: Granted) -> Request:
-    """With fields that a repeat needs and that are stored nowhere else."""
+    """Build the stored outcome of a granted request, with the fields needed to answer a retry."""
     told = (granted.previous, granted.previous_horizon, granted.checkpoints)
     return Request(fingerprint, None, hold, None, *told)
 
 
 class RequestBook(Struct, eq=False):
-    """The acquires of one session that have a request id. `integer_ids` is sorted, so that settling takes a slice from its
-    front."""
+    """The stored acquire outcomes of one session, by request id.
+
+    `integer_ids` is sorted, so that acknowledged ids can be sliced off its front.
+    """
 
     by_id: dict[RequestId, Request] = {}
     integer_ids: list[int] = []
@@ -111,7 +124,9 @@ class RequestBook(Struct, eq=False):
 
 @final
 class Session(Struct, eq=False):
-    """`deadline_ms` None: an implicit session that still waits; its lease starts at the grant.
+    """A client's lease, with the holds and waiters that depend on it.
+
+    `deadline_ms` is None for an implicit session that is still waiting; its lease starts at the grant.
 
     `waiters`, `requests` and the rest are made on first use: most sessions of a plain HTTP caller never need them. `tasks` counts
     the holds by context; `forced` are the tokens of holds that an operator ended, until the client releases them.
@@ -131,4 +146,4 @@ class Session(Struct, eq=False):
 
 
 Queue = OrderedDict[int, Waiter]
-"""Waiters by number. An OrderedDict, because it finds its first element in constant time, however many were removed before it."""
+"""The waiters of one key, by number. Unlike a dict, an OrderedDict finds its head in constant time after many removals."""

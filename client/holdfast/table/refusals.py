@@ -1,6 +1,7 @@
-"""Refusals that several rules share, each built in one place, so that code and wording are the same everywhere.
+"""Constructors for the refusals that several operation handlers share.
 
-Rule: constructors only. The rules decide which refusal applies.
+Refusals of an acquire or a wait are stored for retries, so their text is replicated state. Rewording one needs a new format
+level.
 """
 
 from __future__ import annotations
@@ -10,18 +11,22 @@ from holdfast.wire import Code
 
 
 def bad_request(field: str, detail: str) -> Refused:
+    """Build the refusal for an invalid field value."""
     return Refused(Code.BAD_REQUEST, detail, field=field)
 
 
 def too_many(limit: str, maximum: int, what: str) -> Refused:
+    """Build the refusal for a capacity limit that has been reached."""
     return Refused(Code.LIMIT_REACHED, f"the limit of {maximum} {what} is reached", limit=limit)
 
 
 def conflict(field: str, detail: str) -> Refused:
+    """Build the refusal for a field that conflicts with the current state."""
     return Refused(Code.CONFLICT, detail, field=field)
 
 
 def held(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> Refused:
+    """Build the refusal for a non-waiting acquire of a key that is in use."""
     return Refused(
         Code.HELD,
         "a key is held or waited for",
@@ -32,11 +37,12 @@ def held(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> R
 
 
 def forbidden() -> Refused:
-    return Refused(Code.FORBIDDEN, "the hold stands on keys for which the right is not granted")
+    """Build the refusal for a force-release that reaches beyond the operator's key prefixes."""
+    return Refused(Code.FORBIDDEN, "the hold includes keys that you may not force-release")
 
 
 def closed(view: ClosedView) -> Refused:
-    """Nobody holds the key, and it is not granted. The three ways of being closed are three codes: what to do differs."""
+    """Build the refusal for a closed key, with a different error code for delayed, in doubt and done."""
     ended = "failed" if view.ended == "released" else view.ended
     match view.by:
         case "delay":
@@ -52,27 +58,33 @@ def closed(view: ClosedView) -> Refused:
 
 
 def payload_mismatch() -> Refused:
+    """Build the refusal for an idempotency key that is reused with different arguments."""
     return Refused(Code.PAYLOAD_MISMATCH, "the key was first used with different arguments")
 
 
 def deadlock(cycle: tuple[Blocked, ...]) -> Refused:
+    """Build the refusal for a request whose wait would deadlock."""
     return Refused(Code.DEADLOCK, "waiting for this would close a circle of waits", cycle=cycle)
 
 
 def not_held(ended: Ended | None) -> Refused:
+    """Build the refusal for a token that the session does not hold, saying how the hold ended if known."""
     if ended is None:
-        return Refused(Code.NOT_HELD, "this session holds nothing under this token")
+        return Refused(Code.NOT_HELD, "this session holds no lock with this token")
     return Refused(Code.NOT_HELD, f"the hold has ended: {ended}", ended=ended)
 
 
 def session_ended(ended: Ended) -> Refused:
+    """Build the refusal for a request in a session that has ended."""
     how = {"expired": "has expired", "forced": "was ended by an operator"}.get(ended, "was closed")
-    return Refused(Code.SESSION_EXPIRED, f"the session {how}; all it held has ended", ended=ended)
+    return Refused(Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended)
 
 
 def no_such_session() -> Refused:
-    return Refused(Code.NO_SUCH_SESSION, "no session of this id is open", field="session")
+    """Build the refusal for an unknown session id."""
+    return Refused(Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session")
 
 
 def wait_ended(detail: str) -> Refused:
+    """Build the refusal for a wait that timed out or was cancelled."""
     return Refused(Code.WAIT_TIMEOUT, detail)

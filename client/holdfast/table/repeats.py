@@ -1,8 +1,8 @@
-"""Acquires with an idempotency key (a request id): stored outcomes, and repeated requests.
+"""Idempotent acquires: outcomes are stored by request id and replayed to retries.
 
-Rule: a repeated request never acts twice and gets the same outcome. A request id is deleted when its client has acknowledged up
-to it (integers), when its session ends, or when its wait was withdrawn because the caller had disconnected. In the last case the
-caller had no outcome, and a repeat queues again.
+Invariant: a repeated request never acts twice and gets the same outcome. A request id is deleted when its client has
+acknowledged up to it (integers), when its session ends, or when its wait was withdrawn because the caller had disconnected. In
+the last case the caller had no outcome, and a repeat queues again.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from holdfast.table.table import dequeue, fence_of, position_of, promote, remain
 
 
 def fingerprint_of(operation: Acquire) -> Fingerprint:
-    """The body without `wait_ms` and `settled`, which may differ between repeats."""
+    """Return the fields of an acquire that must match in a retry, which excludes `wait_ms` and `settled`."""
     return (operation.keys, operation.ttl_ms, operation.owner, operation.context, operation.terms)
 
 
 def remember(session: Session, request_id: RequestId, request: Request) -> None:
+    """Store the outcome of a request in its session, for answering retries."""
     book = session.requests
     if book is None:
         book = session.requests = RequestBook()
@@ -37,6 +38,7 @@ def remember(session: Session, request_id: RequestId, request: Request) -> None:
 
 
 def forget(session: Session, request_id: RequestId) -> None:
+    """Delete the stored outcome of a request, so that its id can be reused."""
     book = session.requests
     if book is None or book.by_id.pop(request_id, None) is None:
         return
@@ -45,19 +47,23 @@ def forget(session: Session, request_id: RequestId) -> None:
 
 
 def is_settled(book: RequestBook, request_id: RequestId) -> bool:
+    """Return whether the client has acknowledged this request id, which may then never execute again."""
     return isinstance(request_id, int) and request_id <= book.settled
 
 
 def no_room(state: State, book: RequestBook) -> Refused | None:
+    """Return a refusal if the session cannot store another request outcome, or None."""
     maximum = state.limits.request_ids_per_session_max
     if len(book.by_id) >= maximum:
-        return too_many("request_ids_per_session_max", maximum, "remembered requests of a session")
+        return too_many("request_ids_per_session_max", maximum, "stored requests per session")
     return None
 
 
 def settle(state: State, session: Session, settled: int, out: Out) -> Steps | None:
-    """Delete the outcomes of integer ids up to `settled`. If one of them still waits, its client has given it up, and nobody
-    could receive its grant."""
+    """Delete the stored outcomes of integer request ids up to `settled`, which the client has acknowledged.
+
+    Requests that are still waiting are cancelled, since the client would never receive their grant.
+    """
     book = session.requests
     if book is None:
         book = session.requests = RequestBook()
@@ -79,9 +85,9 @@ def _giving_up(state: State, session: Session, waiters: list[Waiter], out: Out) 
     changed: dict[str, None] = {}
     for waiter in waiters:
         dequeue(state, waiter)
-        if session.implicit:  # it was this wait, and has no lease by which it could end
+        if session.implicit:  # without a lease, the session would never expire
             del state.sessions[session.id]
-        out.append((waiter.attachment, wait_ended("its client has settled this request id")))
+        out.append((waiter.attachment, wait_ended("the client abandoned the request by settling its id")))
         changed.update(dict.fromkeys(waiter.keys))
         yield
     yield from promote(state, changed, out) or ()
@@ -90,9 +96,9 @@ def _giving_up(state: State, session: Session, waiters: list[Waiter], out: Out) 
 def repeat(
     state: State, origin: Origin, operation: Acquire, session: Session, request: Request, out: Out
 ) -> None:
-    """Answer an acquire whose request id is known."""
+    """Respond to a retried acquire with its stored outcome, or attach the retry to the queued waiter."""
     if request.fingerprint is not None and request.fingerprint != fingerprint_of(operation):
-        out.append((origin, conflict("request_id", "this request id was used with another body")))
+        out.append((origin, conflict("request_id", "the request id was already used for a different request")))
     elif request.waiter is not None:
         _attach(state, request.waiter, origin, operation.wait_ms, out)
     elif request.hold is not None:
@@ -119,7 +125,7 @@ def repeat(
 
 
 def _attach(state: State, waiter: Waiter, origin: Origin, wait_ms: int, out: Out) -> None:
-    """The newest caller gets the outcome; the place in the queue stays."""
+    """Redirect a waiter's outcome to the newest retry, keeping its position in the queue."""
     out.append((waiter.attachment, Detached()))
     del state.attachments[waiter.attachment]
     waiter.attachment = origin

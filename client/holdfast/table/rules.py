@@ -1,7 +1,7 @@
-"""What each operation does: one function for each operation, and the endings that time brings. Outcomes are appended to `out`.
+"""Handlers for session, acquire and release operations, and for expiries.
 
-Rule: total. Every operation ends in exactly one final outcome (for an acquire that waits: later), and nothing raises.
-`machine.py` decides in which order these functions are called within an entry.
+Contract: a handler never raises, and appends exactly one final outcome to `out` (later, for an acquire that waits). It may
+return remaining `Steps` for the caller to run. `machine.py` decides the order of handlers within an entry.
 """
 
 from __future__ import annotations
@@ -95,6 +95,7 @@ from holdfast.table.validation import check_acquire, check_cancel, check_new_ses
 
 
 def open_session(state: State, origin: Origin, operation: OpenSession, out: Out) -> None:
+    """Open a session, or confirm one that is already open with the same TTL."""
     refusal = check_open(operation, state.limits)
     session = state.sessions.get(operation.session)
     if refusal is None and session is None:
@@ -102,9 +103,9 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Out)
         if refusal is None and state.limits.quotas:
             refusal = quotas.no_more_sessions(state, operation.owner)
     elif refusal is None and session is not None and session.implicit:
-        refusal = conflict("session", "this id belongs to an implicit session")
+        refusal = conflict("session", "the id is in use by an implicit session; choose another")
     elif refusal is None and session is not None and session.ttl_ms != operation.ttl_ms:
-        refusal = conflict("ttl_ms", f"this session is open with a ttl of {session.ttl_ms} ms")
+        refusal = conflict("ttl_ms", f"the session is already open with ttl_ms={session.ttl_ms}")
     if refusal is not None:
         out.append((origin, refusal))
         return
@@ -121,7 +122,7 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Out)
 
 
 def renew_session(state: State, origin: Origin, operation: RenewSession, out: Out) -> None:
-    """Start the lease anew. The heap is left alone: see `deadlines.py`."""
+    """Restart the lease of a session. The expiry heap picks up the later deadline lazily."""
     session = state.sessions.get(operation.session)
     if session is None:
         out.append((origin, _absent(state, operation.session)))
@@ -132,6 +133,7 @@ def renew_session(state: State, origin: Origin, operation: RenewSession, out: Ou
 
 
 def close_session(state: State, origin: Origin, operation: CloseSession, out: Out) -> Steps | None:
+    """Close a session and release its holds. Closing it again succeeds without effect."""
     session = state.sessions.get(operation.session)
     if session is not None:
         released = tuple(session.holds)
@@ -147,7 +149,10 @@ def close_session(state: State, origin: Origin, operation: CloseSession, out: Ou
 
 
 def end_session(state: State, session: Session, ended: Ended, out: Out) -> Steps:
-    """Its waiters go first, so that nothing it frees is granted to itself; then its holds, in the order of their tokens."""
+    """End a session with its waiters and holds.
+
+    Waiters are removed first, so that the freed keys are not granted to the same session. Holds end in token order.
+    """
     changed: dict[str, None] = {}
     for waiter in list((session.waiters or {}).values()):
         dequeue(state, waiter)
@@ -170,7 +175,10 @@ def close_after(
     out: Out,
     outcome: ReleaseOutcome | None = None,
 ) -> Steps:
-    """Do with the keys what the holder asked for after such an end. Adds the keys to promote to `changed`."""
+    """Close the keys of an ended hold if its `on_unclean` policy or its attempt requires that.
+
+    Keys whose waiters may now be grantable are added to `changed`.
+    """
     changed.update(dict.fromkeys(hold.keys))
     terms = hold.terms
     if (attempt := terms.attempt) is not None:
@@ -192,6 +200,7 @@ def close_after(
 
 
 def remove_session(state: State, session: Session, ended: Ended) -> None:
+    """Delete a session that has no holds or waiters left, and record how it ended."""
     del state.sessions[session.id]
     if state.limits.quotas:
         quotas.count_session(state, session, -1)
@@ -204,7 +213,7 @@ def _absent(state: State, session: str) -> Refused:
 
 
 def _no_new_session(state: State, session: str) -> Refused | None:
-    """Why no session of this id can be opened; None if it can."""
+    """Return a refusal if a session with this id cannot be opened, or None."""
     refusal = check_new_session(session)
     if refusal is not None:
         return refusal
@@ -219,7 +228,7 @@ def _no_new_session(state: State, session: str) -> Refused | None:
 
 
 def acquire(state: State, origin: Origin, operation: Acquire, out: Out) -> Steps | None:
-    """Repeats first, then: free keys are granted, others refused (`wait_ms` 0) or waited for."""
+    """Validate an acquire, then replay its stored outcome or grant, queue or refuse it."""
     session = state.sessions.get(operation.session)
     refusal = check_acquire(operation, state.limits)
     if refusal is None and (session is None or operation.ttl_ms is not None):
@@ -238,7 +247,7 @@ def acquire(state: State, origin: Origin, operation: Acquire, out: Out) -> Steps
 def _ask_after(
     steps: Steps, state: State, origin: Origin, operation: Acquire, session: Session, out: Out
 ) -> Steps:
-    """After a long deletion of acknowledged outcomes."""
+    """Finish deleting acknowledged requests, then process the acquire."""
     yield from steps
     _ask(state, origin, operation, session, out)
 
@@ -256,12 +265,12 @@ def _ask(
                 repeat(state, origin, operation, session, request, out)
                 return
             if is_settled(book, request_id):
-                sentence = "this request id was settled; it is never executed again"
+                sentence = "the request id was already settled (acknowledged); use a higher one"
                 refusal = conflict("request_id", sentence)
             elif len(book.by_id) >= state.limits.request_ids_per_session_max:
                 refusal = no_room(state, book)
         if session.implicit:
-            refusal = conflict("session", "an implicit session serves the one acquire that made it")
+            refusal = conflict("session", "an implicit session allows only one acquire; use a new id")
         if refusal is not None:
             out.append((origin, refusal))
             return
@@ -274,21 +283,23 @@ def _ask(
 
 
 def _session_unfit(state: State, operation: Acquire, session: Session | None) -> Refused | None:
-    """An acquire with `ttl_ms` makes its session, or repeats the acquire that made it; one without needs an open one, and has it
-    unless this is asked."""
+    """Return a refusal if an acquire cannot use the session that it names, or None.
+
+    An acquire with `ttl_ms` must create its session or retry the request that did. Any other needs an open session.
+    """
     if operation.ttl_ms is None:
         return _absent(state, operation.session) if session is None else None
     if session is None:
         return _no_new_session(state, operation.session)
     if not session.implicit or operation.request_id is None:
-        return conflict("session", "an implicit session needs an id of its own; this one is open")
+        return conflict("session", "ttl_ms creates a new session, but this session id is in use")
     return None
 
 
 def _decide(
     state: State, origin: Origin, operation: Acquire, session: Session | None, out: Out
 ) -> Refused | None:
-    """Grant or queue, or say why not."""
+    """Grant or queue a new acquire request, or return its refusal."""
     keys, terms = operation.keys, operation.terms
     owner = operation.owner
     if owner is None and session is not None:
@@ -303,7 +314,7 @@ def _decide(
         refusal = _no_capacity(state, keys, owner, may_have)
     if refusal is not None:
         return refusal
-    if session is None:  # implicit: check_acquire and _session_unfit saw to it that ttl_ms is set
+    if session is None:  # an implicit session; validation has ensured that ttl_ms is set
         session = Session(operation.session, operation.ttl_ms or 0, operation.owner, True, None)
         state.sessions[session.id] = session
     request_id = operation.request_id
@@ -324,7 +335,7 @@ def _decide(
 def _not_to_be_had(
     state: State, operation: Acquire, session: Session | None, owner: str | None
 ) -> Refused | None:
-    """Why a request whose keys are not open is refused; None if it may wait."""
+    """Return the refusal of a request that cannot be granted now, or None if it may wait."""
     keys, terms = operation.keys, operation.terms
     if terms.attempt is not None and (refusal := attempts.check_running(state, terms.attempt)):
         return refusal
@@ -351,7 +362,7 @@ def _not_to_be_had(
     if session is not None and (circle := find_circle(state, session, operation, owner)):
         state.totals.deadlocks += 1
         if state.level >= BOUNDED_REFUSALS and len(circle) > CIRCLE_TOLD_MAX:
-            circle = (*circle[: CIRCLE_TOLD_MAX - 1], circle[-1])  # which closes it
+            circle = (*circle[: CIRCLE_TOLD_MAX - 1], circle[-1])  # keep the closing edge
         return deadlock(circle)
     return None
 
@@ -379,6 +390,7 @@ def _no_capacity(
 
 
 def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps | None:
+    """Release a hold and grant its keys to waiters. A retried release gets the original response."""
     token = operation.token
     hold = state.holds.get(token)
     if hold is not None and hold.session == operation.session:
@@ -398,8 +410,10 @@ def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps
 
 
 def _lets_go_of_forced(state: State, session_id: str, token: int) -> bool:
-    """The client knows that an operator ended this hold, so it need not be reported again. The session stores it until then, also
-    if the record of the end has been dropped."""
+    """Stop reporting a force-released token to its session, and return whether it was being reported.
+
+    The session keeps the token until this call, even if the history has evicted the hold.
+    """
     session = state.sessions.get(session_id)
     if session is None or session.forced is None or token not in session.forced:
         return False
@@ -426,7 +440,10 @@ def _close_and_promote(state: State, hold: Hold, out: Out, outcome: ReleaseOutco
 
 
 def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps | None:
-    """Also stores an unknown request id: the acquire may still be under way, and must not act when it arrives."""
+    """Cancel an acquire by request id, removing its waiter or releasing its hold.
+
+    An unknown id is stored as cancelled: the acquire may still be in flight and must have no effect when it arrives.
+    """
     session = state.sessions.get(operation.session)
     refusal = check_cancel(operation)
     if refusal is not None or session is None:
@@ -462,6 +479,7 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps |
 
 
 def withdraw(state: State, origin: Origin, operation: Withdraw, out: Out) -> Steps | None:
+    """Remove the waiter of a disconnected caller, and grant any waiters that it blocked."""
     waiter = state.attachments.get(Origin(operation.node, operation.boot, operation.sequence))
     out.append((origin, Withdrawn(waiter is not None)))
     if waiter is None:
@@ -471,7 +489,7 @@ def withdraw(state: State, origin: Origin, operation: Withdraw, out: Out) -> Ste
 
 
 def _take_out(state: State, waiter: Waiter, out: Out) -> None:
-    """The caller has disconnected without an outcome, so its request id can be used again, at the end of the queue."""
+    """Remove a disconnected caller's waiter and free its request id. A retry joins the end of the queue."""
     session = state.sessions[waiter.session]
     dequeue(state, waiter)
     if waiter.request_id is not None:
@@ -482,14 +500,13 @@ def _take_out(state: State, waiter: Waiter, out: Out) -> None:
 
 
 def withdraw_everybody(state: State, out: Out) -> None:
-    """All callers have disconnected, so no waiter can be promoted."""
+    """Remove all waiters without granting any, as when every caller has disconnected."""
     for waiter in list(state.waiters.values()):
         _take_out(state, waiter, out)
 
 
 def withdraw_older_boots(state: State, newer_boots: Sequence[Origin], out: Out) -> Steps:
-    """Nodes have restarted: the callers of their earlier boots are disconnected, and without an idempotency key they cannot ask
-    again.
+    """Remove the waiters that lost their connection in a node restart and have no request id to retry with.
 
     All of them are removed before any waiter is promoted. Time 0: two such waiters are in one queue, the first blocked by another
     key. Time 1: the first is removed; a promotion now would grant the key to the second one, whose caller is disconnected too.
@@ -509,15 +526,17 @@ def withdraw_older_boots(state: State, newer_boots: Sequence[Origin], out: Out) 
 
 
 def barrier(_state: State, origin: Origin, _operation: Barrier, out: Out) -> None:
+    """Acknowledge a read barrier without changing the state."""
     out.append((origin, Passed()))
 
 
 def malformed(_state: State, origin: Origin, operation: Malformed, out: Out) -> None:
+    """Refuse an operation that could not be decoded."""
     out.append((origin, bad_request("operation", operation.reason)))
 
 
 def expire(state: State, record: Session | Waiter | Closure, out: Out) -> Steps | None:
-    """End what is past its deadline: a session with everything it has, a single wait, or the closing of a key."""
+    """Expire a session, time out a waiter, or reopen a closed key whose deadline has passed."""
     if type(record) is Session:
         state.totals.expired_sessions += 1
         return begin(end_session(state, record, "expired", out))

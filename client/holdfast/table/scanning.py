@@ -1,8 +1,8 @@
-"""One page of a listing, found in steps, for any number of keys and prefixes.
+"""Incremental, paginated listing of the keys in the lock table.
 
-Rule: the page shows one moment, that of the last step. The keys are copied at the beginning, which is quick, and then searched
-some thousand at a time; changes in between are read from the event log. If a step finds another state than the last one (the node
-has loaded a snapshot), the search starts again. Pure. The caller decides what runs between two steps.
+Invariant: the page shows one moment, that of the last step. The keys are copied at the beginning, which is quick, and then
+searched some thousand at a time; changes in between are read from the event log. If a step finds another state than the last
+one (the node has loaded a snapshot), the search starts again. Pure. The caller decides what runs between two steps.
 """
 
 from __future__ import annotations
@@ -17,30 +17,31 @@ from holdfast.table.records import Closure
 from holdfast.table.state import State
 
 KEYS_PER_STEP: Final = 8_000
-"""Two or three milliseconds."""
+"""Keys examined per scan step, which takes two to three milliseconds."""
 
 RECORDS_PER_STEP: Final = 4_096
-"""Records of the event log: more than a cluster writes between two steps. If there are more, they are read in the next one."""
+"""Events read per scan step. This exceeds what a cluster writes between steps; any excess is read in the next step."""
 
 
 class Kind(NamedTuple):
-    """What is listed. `keys`: among which it is; `has`: whether this key is one of them now."""
+    """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches."""
 
     keys: Callable[[State], Collection[str]]
     has: Callable[[State, str], bool]
 
 
 def is_in_use(state: State, key: str) -> bool:
+    """Return whether a key is held or waited for."""
     stands = state.standing.get(key)
     return (stands is not None and type(stands) is not Closure) or key in state.queues
 
 
 IN_USE: Final = Kind(lambda state: state.standing, is_in_use)
-"""Held, or waited for."""
+"""The listing filter for keys that are held or waited for."""
 
 
 def closed_by(by: ClosedBy | None) -> Kind:
-    """Closed keys; `by` None: whatever closes them."""
+    """Return the listing filter for keys closed `by` the given cause, or by any cause if None."""
 
     def has(state: State, key: str) -> bool:
         closure = state.closures.get(key)
@@ -50,9 +51,11 @@ def closed_by(by: ClosedBy | None) -> Kind:
 
 
 class Scan:
-    """Call `step` until it returns that the page is complete. Then `keys` is the page, and `following` continues the list
-    (`after`), None at its end. `prefixes`: sorted, none within another one. A page may have fewer keys than `limit` although the
-    list continues."""
+    """An incremental search for one page of keys.
+
+    Call `step` until it returns True. Then `keys` is the page and `following` is the next cursor, or None at the end. A page
+    may be shorter than `limit` without being the last. `prefixes` must be sorted and must not overlap.
+    """
 
     def __init__(self, kind: Kind, prefixes: Sequence[str], after: str | None, limit: int) -> None:
         self._kind = kind
@@ -64,6 +67,7 @@ class Scan:
         self.following: str | None = None
 
     def step(self, state: State) -> bool:
+        """Advance the scan and return whether the page is complete."""
         if state is not self._state:
             self._begin(state)
         try:
@@ -88,7 +92,7 @@ class Scan:
         self._changed: set[str] = set()
 
     def _follow(self, state: State) -> bool:
-        """What has happened since the last step. False: not all of it was read."""
+        """Collect from the event log the keys that changed since the last step, and return whether the scan has caught up."""
         event_log = state.event_log
         if self._revision < event_log.last_revision:
             for record in event_log.read(self._revision, RECORDS_PER_STEP):
@@ -107,13 +111,13 @@ class Scan:
         prefixes = self._prefixes
         if len(prefixes) == 1:
             return key.startswith(prefixes[0])
-        # Sorted, and none within another: only the last one that is not behind the key can be its beginning.
+        # The prefixes are sorted and disjoint, so only the last one at or before the key can match.
         number = bisect_right(prefixes, key)
         return number > 0 and key.startswith(prefixes[number - 1])
 
     def _finish(self, state: State) -> None:
         found, limit, has = self._found, self._limit, self._kind.has
-        # Of what lies behind it, only the changes are known.
+        # Beyond this key, the scan knows only the keys that changed.
         horizon = found[limit] if len(found) > limit else None
         candidates = {*found, *self._changed, *filter(self._is_meant, _only_waited_for(state))}
         there = sorted(
@@ -127,8 +131,10 @@ class Scan:
 
 
 def _only_waited_for(state: State) -> Iterable[str]:
-    """Keys that are free, or closed for a while, and have waiters: the event log has no records of them. Such keys exist only if
-    a request waits for several keys, or behind such a closure."""
+    """Return the keys that have waiters but no holder, which the event log does not reveal.
+
+    Such keys exist only while a multi-key request waits or a key is delayed.
+    """
     if not state.tally.waiters_of_several and not state.tally.closed["delay"]:
         return ()
     standing = state.standing

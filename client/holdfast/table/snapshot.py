@@ -1,4 +1,4 @@
-"""The whole state as bytes, and back. Versioned msgpack; the format level of the state (`levels.py`) determines the version.
+"""Serialization of the lock table's state as a msgpack snapshot, versioned by format level.
 
 Rules:
 * Canonical: replicas in equal states write equal bytes, whether they replayed the log or loaded a snapshot. Heaps, indexes and
@@ -40,20 +40,21 @@ from holdfast.table.state import State
 from holdfast.table.table import fences_of, link_closure, link_hold, link_waiter
 
 LEVEL_1_VERSION: Final = 2
-"""Of a state of level 1, which does not say so: the last version that nodes of level 1 can read."""
+"""The snapshot version for format level 1. It has no level field, so that level 1 nodes can read it."""
 
 VERSION: Final = 3
-"""Of every higher level."""
+"""The snapshot version for format levels above 1."""
 
 STEP_ITEMS: Final = 1_000
-"""Sessions, holds and so on that are read in one step: about three milliseconds."""
+"""Records decoded per step of loading a snapshot, which takes about three milliseconds."""
 
 
 class SnapshotUnreadable(ValueError):
-    """These bytes are no snapshot that this version can read: take another one, or replay the log."""
+    """The snapshot is corrupt or of an unsupported version; use another snapshot or replay the log."""
 
 
 def encode_state(state: State) -> bytes:
+    """Serialize the state as a canonical snapshot."""
     history, totals, event_log = state.history, state.totals, state.event_log
     knows_levels = state.level > 1
     return pack(
@@ -98,7 +99,7 @@ def encode_state(state: State) -> bytes:
 
 
 def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
-    """Step by step: the state is the value of the generator's end. Raises SnapshotUnreadable from any step."""
+    """Decode a snapshot in steps. The generator returns the state, and any step may raise `SnapshotUnreadable`."""
     try:
         return (yield from _decode(_Sections(data), limits))
     except SnapshotUnreadable:
@@ -119,7 +120,7 @@ def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
 
 
 class _Sections:
-    """The parts of a snapshot in their order, each read when it is asked for."""
+    """A sequential reader of the sections of a snapshot."""
 
     def __init__(self, data: bytes) -> None:
         self._stream = stream(data)
@@ -129,13 +130,12 @@ class _Sections:
         self.version = self._stream.unpack()
         if type(self.version) is int and self.version > VERSION:
             raise SnapshotUnreadable(
-                f"it is of version {self.version}, and this version of holdfast reads versions up to {VERSION}; "
-                "start the newer version that wrote it"
+                f"the snapshot has version {self.version}, but this version of holdfast reads versions up to {VERSION}; " "start the newer version that wrote it"
             )
         if self.version not in (LEVEL_1_VERSION, VERSION):
             raise ValueError(f"version {self.version!r}")
         if sections != 3 + len(_READERS):
-            raise ValueError("another number of sections")
+            raise ValueError(f"unexpected number of snapshot sections: {sections}")
 
     def whole(self) -> Any:
         return self._stream.unpack()
@@ -151,7 +151,7 @@ class _Sections:
 
     def end(self) -> None:
         if self._stream.tell() != self._length:
-            raise ValueError("bytes behind the end")
+            raise ValueError("trailing bytes after the snapshot")
 
 
 def _decode(sections: _Sections, limits: Limits) -> Generator[None, None, State]:
@@ -195,7 +195,10 @@ def _read_session(
 
 
 def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
-    """A phase may have been opened by a hold that has ended since, so its fence comes from the snapshot."""
+    """Restore a hold from a snapshot, with the stored fences of its shared keys.
+
+    The fences cannot be recomputed, because the hold that opened a shared phase may have ended.
+    """
     hold = _decode_hold(*fields)
     link_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
@@ -205,7 +208,7 @@ def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
 
 
 def _level(value: object) -> int:
-    """A level that this version does not know may mean anything by what follows."""
+    """Validate the format level of a snapshot before its remaining sections are interpreted."""
     if type(value) is not int or not 1 < value <= LEVEL_MAX:
         raise ValueError(f"level {value!r}")
     if (why_not := KNOWN.why_not(value)) is not None:
@@ -292,7 +295,7 @@ _READERS: Final[tuple[Callable[..., None], ...]] = (
     _read_block,
     _read_record,
 )
-"""One for each section behind the numbers, in the order in which `encode_state` writes them."""
+"""The decoder of each list section of a snapshot, in the order in which `encode_state` writes them."""
 
 
 def _encode_session(session: Session) -> list[Any]:
@@ -393,7 +396,7 @@ def _encode_requests(session: Session) -> list[Any]:
 
 
 def _encode_request(request: Request) -> list[Any]:
-    """Holds that last are named by their token; ended ones are known nowhere else and are written out."""
+    """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
     hold, refused = request.hold, request.refused
     return [
         None if request.fingerprint is None else _encode_fingerprint(request.fingerprint),
@@ -432,7 +435,7 @@ def _encode_refused(refused: Refused) -> list[Any]:
 
 
 def _fields(record: Holder | ClosedView | Blocked) -> Iterator[Any]:
-    """In the order of the constructor. These records are flat."""
+    """Return the field values of a flat struct in constructor order."""
     return (getattr(record, name) for name in record.__struct_fields__)
 
 

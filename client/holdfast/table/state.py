@@ -1,4 +1,4 @@
-"""The whole state of the lock table: `State` holds all records. No rules.
+"""The container for all records of the lock table.
 
 Equal logs make equal states, so no set is ever iterated: replicas must agree on every order.
 """
@@ -23,7 +23,7 @@ Out = list[tuple[Origin, Outcome]]
 
 @dataclass(slots=True, eq=False)
 class Totals:
-    """Counted since the cluster began; only metrics read them."""
+    """Event counters since the cluster was created, for metrics."""
 
     grants: int = 0
     releases: int = 0
@@ -36,7 +36,7 @@ class Totals:
 
 @dataclass(slots=True, eq=False)
 class Tally:
-    """How much there is of what has a bound of its own; each can be counted again from the records."""
+    """Cached usage counts for enforcing limits. Each can be recomputed from the records."""
 
     keys_waited: int = 0
     waiters_of_several: int = 0
@@ -53,9 +53,9 @@ class Tally:
 
 
 class State:
-    """All of it. Equal logs make equal states; `snapshot.py` writes exactly this.
+    """All records and indexes of the lock table, which the log alone determines.
 
-    `standing` is what stands on each key that is not free: one exclusive hold, or a phase of shared ones, or a closure.
+    `standing` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, or a closure.
     """
 
     __slots__ = (
@@ -93,14 +93,14 @@ class State:
         self.last_token = 0
         self.next_waiter = 1
         self.wall_ms = 0
-        self.effort = 0  # holds and waiters that the present operation has looked at in one go (`steps.already`)
+        self.effort = 0  # records that the current operation has visited without pausing
         self.sessions: dict[str, Session] = {}
         self.holds: dict[int, Hold] = {}
         self.standing: dict[str, Hold | Phase | Closure] = {}
         self.closures: dict[str, Closure] = {}
         self.done: dict[
             int, tuple[Closure, ...]
-        ] = {}  # what is left of each completed hold, by its token
+        ] = {}  # the remaining done keys of each completed hold, by token
         self.checkpoints: dict[str, Note] = {}
         self.evictable: OrderedDict[str, None] = OrderedDict()  # see `checkpoints.py`
         self.queues: dict[str, Queue] = {}

@@ -1,8 +1,8 @@
-"""Long work in steps, so that the caller can do something else between two of them.
+"""Helpers that split long lock table work into steps, so that the event loop can run in between.
 
-Rule: a function is written once, as a generator with a `yield` after each piece of some microseconds. `begin` does the first
-pieces at once, which is nearly always everything. The rest goes back to the caller, up to `Machine.applying`, which finishes it
-before the next operation. So steps change when something is done, but never the order, and no outcome.
+Invariant: a function is written once, as a generator with a `yield` after each piece of some microseconds. `begin` does the
+first pieces at once, which is nearly always everything. The rest goes back to the caller, up to `Machine.applying`, which
+finishes it before the next operation. So steps change when something is done, but never the order, and no outcome.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 Steps = Iterator[None]
 
 LOOKS_PER_STEP: Final = 8
-"""Of `State.effort`: holds or waiters that are looked at in the time of a step."""
+"""The number of holds or waiters that can be visited in the time of one step."""
 
 AT_ONCE: Final = 32
-"""Pieces that one operation does without a pause: a fifth of a millisecond."""
+"""The number of steps that an operation runs before its first pause, about 0.2 ms."""
 
 
 def begin(steps: Steps) -> Steps | None:
-    """Do the first pieces. What is left; None: nothing."""
+    """Run the first few steps immediately, and return the remaining steps or None if the work is finished."""
     for done, _ in enumerate(steps, 1):
         if done == AT_ONCE:
             return steps
@@ -32,13 +32,13 @@ def begin(steps: Steps) -> Steps | None:
 
 
 def finish(steps: Steps | None) -> None:
-    """Do all of it now."""
+    """Run all remaining steps without pausing."""
     if steps is not None:
         for _ in steps:
             pass
 
 
 def already(state: State) -> Steps:
-    """After work that was done at once and took as long as many steps: a caller that pauses after so many steps pauses now."""
+    """Return empty steps in proportion to the work just done without pausing, so that a caller that counts steps can pause."""
     pieces, state.effort = state.effort // LOOKS_PER_STEP, 0
     return repeat(None, pieces)

@@ -1,11 +1,11 @@
-"""A heap that removes outdated items a few at a time, so that no change of it ever takes long.
+"""A heap that removes stale items incrementally, so that no single update is slow.
 
 An item that ends before its turn stays in the heap until it comes up. Clearing a heap of a million items at once takes a third of
 a second. So the old heap is set aside, and each later change takes a few items from its end, where the order of a heap allows it,
 and keeps the current ones. Meanwhile the smallest item is the smaller of the two first ones.
 
-Rule: items are totally ordered, so that the order in which they come up does not depend on how they are stored. The caller says
-with `living` which items are current.
+Invariant: items are totally ordered, so that the order in which they come up does not depend on how they are stored. The caller
+says with `living` which items are current.
 """
 
 from __future__ import annotations
@@ -15,56 +15,60 @@ from heapq import heappop, heappush
 from typing import Any, Final, Generic, TypeVar
 
 LEFT_OVERS_SLACK: Final = 64
-"""Left-overs are tolerated up to the number of living items plus this."""
+"""How far stale heap items may outnumber current ones before a sweep starts."""
 
 AT_A_TIME: Final = 64
-"""Left-overs that are looked at together: some ten microseconds, and a call for each would cost as much again."""
+"""The minimum number of heap items swept together, to amortize call overhead."""
 
 Item = TypeVar("Item", bound="tuple[Any, ...]")
 
 
 class SweptHeap(Generic[Item]):
-    """`items` is a heap: fast paths push onto it with `heappush`, and need not call `sweep` while `is_swept`. `aside`: the heap
-    that was set aside."""
+    """A min-heap with lazy deletion and incremental removal of stale items.
+
+    Hot paths may `heappush` directly onto `items`, and can skip `sweep` while `is_swept`. `aside` is the heap being swept.
+    """
 
     __slots__ = ("aside", "due", "items")
 
     def __init__(self) -> None:
         self.items: list[Item] = []
         self.aside: list[Item] = []
-        self.due = 0  # to be looked at
+        self.due = 0  # items to examine in the next batch
 
     def __len__(self) -> int:
         return len(self.items) + len(self.aside)
 
     def __iter__(self) -> Iterator[Item]:
-        """In no order."""
+        """Iterate over all heap items in arbitrary order."""
         yield from self.items
         yield from self.aside
 
     def push(self, item: Item) -> None:
+        """Add an item to the heap."""
         heappush(self.items, item)
 
     def first(self) -> Item | None:
-        """The smallest item, left-overs included."""
+        """Return the smallest item, which may be stale, or None if the heap is empty."""
         items, aside = self.items, self.aside
         if not aside:
             return items[0] if items else None
         return aside[0] if not items or aside[0] < items[0] else items[0]
 
     def pop(self) -> Item:
-        """Take out what `first` gives; there has to be something."""
+        """Remove and return the smallest item. The heap must not be empty."""
         items, aside = self.items, self.aside
         return heappop(aside if aside and (not items or aside[0] < items[0]) else items)
 
     def is_swept(self, living: int) -> bool:
-        """Whether there is nothing to clear away. `living`: how many items mean something at the most."""
+        """Return whether the heap needs no sweeping, given at most `living` current items."""
         return not self.aside and len(self.items) <= 2 * living + LEFT_OVERS_SLACK
 
     def sweep(self, living: Callable[[list[Item]], list[Item]], count: int) -> None:
-        """Called after each change while it is not swept. `count`: how many left-overs to look at, at least three times as many as
-        were pushed since the last time; they are looked at once there are `AT_A_TIME` of them. `living`: which of these items still
-        mean something."""
+        """Examine `count` more items, in batches, and keep only those that the filter `living` returns.
+
+        Call this after each change until `is_swept`. `count` must be at least three times the items pushed since the last call.
+        """
         if not self.aside:
             self.items, self.aside = [], self.items
         aside = self.aside

@@ -1,9 +1,9 @@
-"""The lock table: the holds of each key, the queues, and the one rule by which a waiter becomes a holder.
+"""Holds and wait queues, and the rule by which a waiter is granted its keys.
 
-Rule: a request is granted when it is at the head of the queue of each of its keys, and each key is open to it. A key is open if
-it is free, or if it is in a shared phase that the request may join. All queues are in the order of the log. So requests for
-several keys cannot deadlock among themselves, and none overtakes another: a reader that comes after a waiting writer waits for
-it.
+Invariant: a request is granted when it is at the head of the queue of each of its keys, and each key is open to it. A key is
+open if it is free, or if it is in a shared phase that the request may join. All queues are in the order of the log. So requests
+for several keys cannot deadlock among themselves, and none overtakes another: a reader that comes after a waiting writer waits
+for it.
 
 After an exclusive grant its keys are held, and no other waiter can be granted. After a shared one the next head may join, so
 `promote` continues with that. Numbers in a queue only rise, so grants are made in the order of the log.
@@ -31,7 +31,7 @@ from holdfast.table.steps import AT_ONCE, Steps, begin
 
 
 def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
-    """Whether each key is free or in a shared phase that the request can join, and has no waiters."""
+    """Return whether a request can be granted now: each key is free or joinable, and has no waiters."""
     standing, queues = state.standing, state.queues
     for key in keys:
         if key in queues:
@@ -52,6 +52,7 @@ def is_joinable(stands: Hold | Phase | Closure, terms: Terms) -> bool:
 
 
 def holds_on(state: State, key: str) -> Collection[Hold]:
+    """Return the active holds of a key."""
     stands = state.standing.get(key)
     if type(stands) is Hold:
         return (stands,)
@@ -61,8 +62,10 @@ def holds_on(state: State, key: str) -> Collection[Hold]:
 def holders(
     state: State, keys: tuple[str, ...], count_max: int | None = None
 ) -> tuple[tuple[Holder, ...], int]:
-    """The distinct holds of these keys, in the order of the keys, and how many more there are (of those, a hold of several keys
-    counts for each)."""
+    """Return views of up to `count_max` distinct holds of `keys`, and the number omitted.
+
+    An omitted multi-key hold is counted once per key.
+    """
     found: dict[int, Holder] = {}
     more = 0
     for key in keys:
@@ -86,14 +89,14 @@ def holders(
 
 
 def remaining_of(state: State, session: Session) -> int:
-    """Milliseconds of lease left; the whole TTL for an implicit session whose lease has not started."""
+    """Return the milliseconds left of a session's lease, or the full TTL if the lease has not started."""
     if session.deadline_ms is None:
         return session.ttl_ms
     return max(0, session.deadline_ms - state.cluster_time_ms)
 
 
 def limit_in_use(state: State, key: str) -> tuple[bool, int | None]:
-    """Whether the key is held or waited for, and the limit that therefore belongs to it."""
+    """Return whether a key is held or waited for, and the semaphore limit that its current users gave."""
     stands = state.standing.get(key)
     if stands is not None and type(stands) is not Closure:
         return True, stands.limit if type(stands) is Phase else None
@@ -107,6 +110,7 @@ def limit_in_use(state: State, key: str) -> tuple[bool, int | None]:
 
 
 def no_token_left(state: State) -> Refused | None:
+    """Return a refusal if the fencing tokens of this incarnation are exhausted, or None."""
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
         return too_many("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
     return None
@@ -115,7 +119,10 @@ def no_token_left(state: State) -> Refused | None:
 def grant(
     state: State, session: Session, request: Acquire | Waiter, owner: str | None, waited_ms: int
 ) -> tuple[Hold, Granted]:
-    """Make a hold. The caller has checked that the keys are open, the session lives, and a token is left."""
+    """Create a hold with the next fencing token.
+
+    The caller has checked that the keys are available, the session is alive, and a token is left.
+    """
     token = state.last_token = state.last_token + 1
     state.totals.grants += 1
     now_ms = state.cluster_time_ms
@@ -154,7 +161,7 @@ def _notes_on(noted: dict[str, Note], keys: tuple[str, ...]) -> tuple[Note | Non
 
 
 def fence_of(state: State, hold: Hold) -> int | tuple[int, ...] | None:
-    """What the resource compares: see `Granted`."""
+    """Return the fencing value of a hold: its token if exclusive, its phases' tokens if shared, or None for a semaphore."""
     if hold.terms.mode == "exclusive":
         return hold.token
     if hold.terms.limit is not None:
@@ -164,13 +171,13 @@ def fence_of(state: State, hold: Hold) -> int | tuple[int, ...] | None:
 
 
 def fences_of(state: State, hold: Hold) -> tuple[int, ...]:
-    """The tokens that opened the phases of a shared hold."""
+    """Return, for each key of a shared hold, the token of the hold that began the sharing."""
     phases = [state.standing[key] for key in hold.keys]
     return tuple([phase.fence for phase in phases if type(phase) is Phase])
 
 
 def link_hold(state: State, session: Session, hold: Hold) -> None:
-    """Enter a hold under its token, its session, its task and its keys."""
+    """Index a hold by token, session, task and key."""
     token, context = hold.token, hold.context
     state.holds[token] = hold
     session.holds[token] = hold
@@ -206,10 +213,10 @@ def end_hold(
     outcome: ReleaseOutcome | None = None,
     completed: tuple[str, ...] = (),
 ) -> None:
-    """Free the keys and store how the hold ended. The caller closes them if their holder asked for that, and promotes the
-    waiters.
+    """Free the keys of a hold and record how it ended. The caller then closes the keys or grants them to waiters.
 
-    `said`: operator and reason of a forced end. `outcome`: as reported with a release. `completed`: the keys that are done.
+    `said` is the operator and reason of a force-release, `outcome` is what a release reported, and `completed` lists the done
+    keys.
     """
     token, keys, context, terms = hold.token, hold.keys, hold.context, hold.terms
     del state.holds[token]
@@ -273,7 +280,7 @@ def _count_unclean(state: State, ended: Ended) -> None:
 def enqueue(
     state: State, session: Session, operation: Acquire, owner: str | None, attachment: Origin
 ) -> tuple[Waiter, int]:
-    """Put a request at the end of the queue of each of its keys. Returns it, and how many stand before it at most."""
+    """Append a request to the queue of each of its keys, and return the waiter and its position in the longest queue."""
     now_ms = state.cluster_time_ms
     waiter = Waiter(
         state.next_waiter,
@@ -292,8 +299,7 @@ def enqueue(
 
 
 def link_waiter(state: State, session: Session, waiter: Waiter) -> int:
-    """Enter a waiter under its number, its caller, its session, its deadline, and at the end of its queues: behind how many, in the
-    longest of them."""
+    """Add a waiter to its queues and all indexes, and return its position in the longest queue."""
     position = 0
     for key in waiter.keys:
         queue = state.queues.get(key)
@@ -336,7 +342,7 @@ def dequeue(state: State, waiter: Waiter) -> None:
 
 
 def longest_queue(state: State, keys: tuple[str, ...]) -> int:
-    """Of these keys: how many wait for it."""
+    """Return the length of the longest wait queue among `keys`."""
     longest = 0
     for key in keys:
         queue = state.queues.get(key)
@@ -346,14 +352,14 @@ def longest_queue(state: State, keys: tuple[str, ...]) -> int:
 
 
 def position_of(state: State, waiter: Waiter) -> int:
-    """How many stand before it, in the longest of its queues (counted: only repeats ask)."""
+    """Return the largest number of requests ahead of a waiter in any queue. This takes linear time; only retries need it."""
     return max(
         sum(1 for number in state.queues[key] if number < waiter.number) for key in waiter.keys
     )
 
 
 def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: Out) -> None:
-    """The wait ends without a grant. The caller promotes the waiters behind it."""
+    """Remove a waiter and send it a refusal. The caller promotes the waiters behind it."""
     dequeue(state, waiter)
     session = state.sessions[waiter.session]
     if session.implicit:
@@ -365,7 +371,7 @@ def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: Out) -> N
 
 
 def promote(state: State, keys: Collection[str], out: Out) -> Steps | None:
-    """Grant whatever has become grantable on keys that were freed or whose queue lost a waiter, in the order of the log."""
+    """Grant, in log order, the waiters of `keys` that are no longer blocked."""
     return begin(_promoting(state, keys, out)) if state.queues else None
 
 
@@ -381,7 +387,7 @@ def _promoting(state: State, keys: Collection[str], out: Out) -> Steps:
         yield
         waiter = state.waiters.get(heappop(heads))
         if waiter is None or not _is_grantable(state, waiter) or no_token_left(state):
-            continue  # without a token it times out; there is no better outcome for it
+            continue  # if tokens are exhausted, the waiter times out
         refusal = check_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
@@ -409,13 +415,15 @@ def check_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | 
 
 
 def unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
-    """The first of these keys whose last hold ended uncleanly."""
+    """Return the first of `keys` whose last hold ended uncleanly, or None."""
     return next((key for key in keys if state.history.is_unclean(key)), None)
 
 
 def _is_grantable(state: State, waiter: Waiter) -> bool:
-    """Also checks that the session is alive. One that is past its deadline here is about to be ended by the expiries of this same
-    entry (renewals have run), and its end promotes those behind it: so no waiter is left behind."""
+    """Return whether a waiter heads all its queues, its keys are available, and its session is alive.
+
+    A session past its deadline expires later in the same entry, which then promotes the waiters behind this one.
+    """
     deadline_ms = state.sessions[waiter.session].deadline_ms
     if deadline_ms is not None and deadline_ms <= state.cluster_time_ms:
         return False
@@ -430,6 +438,7 @@ def _is_grantable(state: State, waiter: Waiter) -> bool:
 
 
 def grant_waiter(state: State, waiter: Waiter, out: Out) -> None:
+    """Turn a waiter into a holder and emit its grant."""
     dequeue(state, waiter)
     session = state.sessions[waiter.session]
     waited_ms = state.cluster_time_ms - waiter.since_ms
@@ -464,6 +473,7 @@ def refuse_waiters_of(state: State, closure: Closure, changed: dict[str, None], 
 
 
 def link_closure(state: State, closure: Closure) -> None:
+    """Record a key as closed, and update the deadlines and usage counts."""
     state.standing[closure.key] = closure
     state.closures[closure.key] = closure
     state.deadlines.add_closure(closure)
@@ -476,7 +486,7 @@ def link_closure(state: State, closure: Closure) -> None:
 
 
 def open_key(state: State, closure: Closure) -> None:
-    """The closure ends. The caller promotes the waiters."""
+    """Reopen a closed key. The caller promotes its waiters."""
     del state.standing[closure.key]
     del state.closures[closure.key]
     state.tally.closed[closure.by] -= 1

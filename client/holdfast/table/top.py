@@ -1,8 +1,7 @@
-"""What people look for when a lock is stuck: the keys with the longest queues or the oldest holds, the sessions behind them, and
-what a holder waits for itself.
+"""Diagnostic queries for stuck locks: longest queues, oldest holds, their sessions, and wait chains.
 
-Rule: lookups only, in steps as in `scanning`, because there may be a million holds. Holds are kept in the order of their grants, so
-the oldest ones are found without a look at the others.
+The queries are read-only and incremental, since there may be a million holds. Holds are stored in grant order, so finding the
+oldest needs no full scan.
 """
 
 from __future__ import annotations
@@ -21,17 +20,16 @@ from holdfast.table.table import holds_on
 By = Literal["waiters", "held"]
 
 RECORDS_PER_STEP: Final = 8_000
-"""Two or three milliseconds."""
+"""Records examined per search step, which takes two to three milliseconds."""
 
 CHAIN_LINKS_MAX: Final = 20
-"""Of holders that wait for one another. A longer chain would not fit a screen."""
+"""The maximum length of a reported chain of holders that wait for each other, chosen to fit a screen."""
 
 _Record = Hold | Waiter | Session
 
 
 class _Search:
-    """The first `limit` names that records of the state have, in the order of the records, each once. A step looks at
-    `per_step` records at most, and no step looks at a record again."""
+    """An incremental search for the first `limit` distinct keys or session ids, at most `per_step` records at a time."""
 
     def __init__(self, limit: int, per_step: int) -> None:
         self._limit = limit
@@ -41,7 +39,7 @@ class _Search:
         self.found: dict[str, None] = {}
 
     def step(self, state: State) -> bool:
-        """Whether `found` is complete. A step that finds another state than the last one (a node took one over) begins anew."""
+        """Advance the search and return whether it is complete. It restarts if a snapshot has replaced the state."""
         if state is not self._state:
             self._state, self.found = state, {}
             # Most searches end here, without a copy of the records.
@@ -68,7 +66,10 @@ class _Search:
 
 
 class TopKeys(_Search):
-    """Keys under `prefixes`. `by` waiters: those with the longest queues, then those with the oldest holds. `held`: the latter."""
+    """An incremental search for the most contended or longest-held keys under `prefixes`.
+
+    `by="waiters"` ranks by queue length and then by hold age; `by="held"` ranks by hold age alone.
+    """
 
     def __init__(
         self, by: By, prefixes: Sequence[str], limit: int, per_step: int = RECORDS_PER_STEP
@@ -81,6 +82,7 @@ class TopKeys(_Search):
         self.keys: list[str] = []
 
     def step(self, state: State) -> bool:
+        """Advance the search and return whether `keys` is complete."""
         if self._by == "waiters" and not self._has_ranked_queues(state):
             return False
         if not super().step(state):
@@ -97,7 +99,7 @@ class TopKeys(_Search):
         some = self._queues[-self._per_step :]
         del self._queues[-self._per_step :]
         lengths = (
-            # Of two that are as long, the one whose first request is older.
+            # Break ties in favor of the queue with the older first request.
             (len(queue), -next(iter(queue), 0), key)
             for key, queue in some
             if key.startswith(self._prefixes)
@@ -114,7 +116,7 @@ class TopKeys(_Search):
 
 
 class TopSessions(_Search):
-    """Ids of the sessions that `is_meant`: those with holds first, the oldest hold first; then those that wait; then the others."""
+    """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest."""
 
     def __init__(
         self, is_meant: Callable[[Session], bool], limit: int, per_step: int = RECORDS_PER_STEP
@@ -133,7 +135,7 @@ class TopSessions(_Search):
 
 
 def owner_of(session: Session) -> str | None:
-    """The session's own, or else that of its first hold or request that names one."""
+    """Return the owner of a session, falling back to the first owner named by its holds or waiters."""
     if session.owner:
         return session.owner
     holds = (hold.owner for hold in session.holds.values())
@@ -142,7 +144,7 @@ def owner_of(session: Session) -> str | None:
 
 
 class Link(NamedTuple):
-    """`hold` stands on `key`; `waiter` is what its task waits for, if it does."""
+    """One link of a wait chain: a key, its hold, and the request that the holder is itself waiting on, if any."""
 
     key: str
     hold: Hold
@@ -150,11 +152,10 @@ class Link(NamedTuple):
 
 
 def wait_chain(state: State, key: str) -> tuple[list[Link], bool]:
-    """The holder of `key`, the holder of what that one waits for, and so on; and whether the last one waits for an earlier one.
+    """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
 
-    Of several holds on a key the oldest is followed. Such a cycle is a deadlock for certain only if each of its requests named its
-    context, and then the last of them was refused: what is found here are requests without one, which may belong to any task of
-    their session.
+    The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
+    involves requests without a context, which may belong to any task of their session.
     """
     links: list[Link] = []
     seen: set[int] = set()
@@ -172,7 +173,7 @@ def wait_chain(state: State, key: str) -> tuple[list[Link], bool]:
 
 
 def wait_of(state: State, hold: Hold) -> Waiter | None:
-    """What the task that has this hold waits for."""
+    """Return the queued request of the task that owns `hold`, or None."""
     for waiter in (state.sessions[hold.session].waiters or {}).values():
         if None in (hold.context, waiter.context) or hold.context == waiter.context:
             return waiter

@@ -1,8 +1,7 @@
-"""`Value`: an immutable record.
+"""The base class for the lock table's immutable records.
 
-Rule: records that a lock cycle makes a dozen times must cost little. msgspec makes a struct in C: ten fields in 0.3 microseconds,
-where an ordinary dataclass with slots takes 1.3 and a frozen one four times that. The garbage collector need not visit it
-(`gc=False`), which is safe because a value contains strings, numbers and other values, and so never itself.
+A lock cycle creates a dozen records, so they must be cheap. msgspec builds a ten-field struct in 0.3 microseconds; a dataclass
+with slots takes 1.3, and a frozen one four times that. `gc=False` is safe because values cannot form reference cycles.
 """
 
 from __future__ import annotations
@@ -11,4 +10,4 @@ from msgspec import Struct
 
 
 class Value(Struct, frozen=True, gc=False):
-    """With equality and a hash by its fields. Says `frozen` again in each subclass, for the type checker."""
+    """An immutable record, compared and hashed by its fields. Subclasses repeat `frozen` for the type checker."""

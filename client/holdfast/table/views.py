@@ -1,6 +1,6 @@
-"""Records of the state as others may see them.
+"""Read-only views of the state of a key.
 
-Rule: lookups only; nothing is changed, and no secret is hidden here (the API does that).
+The views still contain secret session ids, which the API layer must hide.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from holdfast.table.state import State
 from holdfast.table.table import holders
 
 WAITERS_EXPLAINED_MAX: Final = 100
-"""The head of a queue explains it; everybody behind waits for the same."""
+"""The maximum number of waiters whose blockers are reported. Later waiters have the same blockers."""
 RECORDS_EXPLAINED_MAX: Final = 4_096
-"""Blocks of the event log, from its end: 20 ms of reading if the key is in each of them."""
+"""The number of recent events searched for a key's wait and hold times, which takes up to 20 ms."""
 BLOCKERS_MAX: Final = 100
-"""Of one waiter. A phase of a thousand readers is as plain with a hundred."""
+"""The maximum number of blocking holds reported per waiter."""
 
 
 _NOBODY: Final = Queue()
 
 
 def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
+    """Return the state of one key, listing at most `shown_max` holders and waiters each."""
     closure, queue = state.closures.get(key), state.queues.get(key, _NOBODY)
     found, more = holders(state, (key,), shown_max)
     waiters = [_waiter_view(state, each) for each in islice(queue.values(), shown_max)]
@@ -57,6 +58,7 @@ def _waiter_view(state: State, waiter: Waiter) -> WaiterView:
 
 
 def explanation(state: State, key: str, shown_max: int | None) -> Explanation:
+    """Return the state of a key, the holds that block each waiter, and recent wait and hold times."""
     waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)
     waited, held = [], []
     since = max(
