@@ -1,4 +1,4 @@
-"""Callbacks of the blocking API: each runs on a thread of its own, so it may block, and may use the client."""
+"""User callbacks of the blocking API, which run on worker threads so that they may block and use the client."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ P = ParamSpec("P")
 
 
 def on_a_thread(callback: Callable[P, object] | None) -> Callable[P, object] | None:
-    """`callback`, started on a thread instead of the event loop."""
+    """Wrap a callback so that it runs on a worker thread instead of the event loop, passing None through."""
     return None if callback is None else OnAThread(callback)
 
 
 @dataclass(frozen=True)
 class OnAThread(Generic[P]):
-    """A class and not a closure, so that it can be pickled if `callback` can."""
+    """A wrapper that runs a callback on a worker thread. Unlike a closure, it can be pickled."""
 
     callback: Callable[P, object]
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[object]:
+        """Start the callback on a worker thread and return its future."""
         work = functools.partial(self.callback, *args, **kwargs)
         return asyncio.get_running_loop().run_in_executor(CALLBACKS, work)

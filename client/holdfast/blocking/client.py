@@ -1,4 +1,4 @@
-"""The blocking client: `connect_sync`, and the locks of `Client`.
+"""The blocking client and its factory, `connect_sync`.
 
 Rules:
 * Any number of threads may use one client. A lock belongs to the thread that acquired it.
@@ -62,7 +62,32 @@ def connect_sync(
     on_lost: Callable[[Grant], object] | None = None,
     on_renewed: Callable[[float], object] | None = None,
 ) -> Client:
-    """A client for `with`. The arguments are those of `connect`. Each callback runs on a thread of its own."""
+    """Create a blocking client, for use in a `with` block. No I/O happens until the first call.
+
+    Callbacks run on worker threads, so they may block and use the client.
+
+    Args:
+        endpoints: The URLs of the cluster's nodes, as a sequence or comma-separated, or the address of another store, such as
+            `"memory://"` or `"sqlite:///locks.db"`.
+        ttl: Seconds after which the locks of a crashed client are released.
+        owner: The holder name that other clients see.
+        timeout: Seconds for which a call retries without a definite response, in addition to its `wait`.
+        encoding: The request encoding, `"json"` or `"msgpack"`.
+        stream: If False, send each call as a separate HTTP request.
+        token: The bearer token for authentication.
+        tls: The TLS context for `https://` endpoints, or None for the system defaults.
+        require: Guarantees that the store must give, such as `"fencing=global"`.
+        on_at_risk: Called with a grant and its remaining seconds when renewal keeps failing.
+        on_lost: Called with a grant when its lock is lost.
+        on_renewed: Called after each renewal with the seconds that were left of the lease.
+
+    Returns:
+        A client that any number of threads may share.
+
+    Raises:
+        ValueError: An argument is invalid.
+        Unsuitable: The store does not meet `require`.
+    """
     return Client(
         settings_of(
             endpoints,
@@ -81,10 +106,10 @@ def connect_sync(
 
 
 class Client(BlockingClusterCalls):
-    """The blocking client. Made by `connect_sync`. Any number of threads may use it, also after a fork."""
+    """A thread-safe, fork-safe blocking lock client. Create one with `connect_sync`."""
 
     def __init__(self, settings: Settings, ports: Callable[[], Ports] = Ports) -> None:
-        """`ports`: called once in each process that uses the client."""
+        """Create a client. `ports` builds its clock and transport, once in each process that uses it."""
         self._settings = settings
         self._ports = ports
         self._is_closed = False
@@ -119,7 +144,20 @@ class Client(BlockingClusterCalls):
     def lock(
         self, keys: str | Sequence[str], **keywords: Unpack[LockKeywords]
     ) -> BlockingLock[Any]:
-        """A lock for `with ... as grant`. `keys`, and what entering the block raises: see `AsyncClient.lock`."""
+        """Return a lock that is acquired on entering a `with` block and released on leaving it.
+
+        Entering the block raises `NotAcquired`, `Unreachable` or `UnknownOutcome` if the lock is not granted.
+
+        Args:
+            keys: One key, or several that are granted all or none under one token.
+            **keywords: The lock options.
+
+        Returns:
+            A context manager that yields the grant.
+
+        Raises:
+            ValueError: A key or an option is invalid.
+        """
         return self._lock(keys, keywords)
 
     def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
@@ -133,17 +171,38 @@ class Client(BlockingClusterCalls):
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
-        """See `AsyncClient.shared`."""
+        """Return a shared (reader) lock, which excludes only exclusive holders.
+
+        Args:
+            keys: One key, or several that are granted all or none.
+            **keywords: The options of `lock`.
+
+        Returns:
+            A context manager that yields the grant. Concurrent readers have the same `fence`.
+        """
         return self._lock(keys, {**keywords, "mode": "shared", "limit": None})
 
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
-        """See `AsyncClient.semaphore`."""
+        """Return a lock on one of `limit` permits of a key.
+
+        Args:
+            key: The name of the semaphore.
+            limit: The number of permits. All concurrent users of the key must give the same number.
+            **keywords: The options of `lock`.
+
+        Returns:
+            A context manager that yields the grant, whose `fence` is None.
+        """
         return self._lock(key, {**keywords, "mode": "shared", "limit": limit})
 
     def election(self, name: str) -> BlockingElection:
-        """See `AsyncClient.election`."""
+        """Return a leader election to campaign in or observe.
+
+        Args:
+            name: The key that the leader holds.
+        """
         return BlockingElection(self, name)
 
     @overload
@@ -171,9 +230,22 @@ class Client(BlockingClusterCalls):
         on_held: OnHeld = "raise",
         **keywords: Unpack[LockKeywords],
     ) -> Callable[[Callable[P, R]], Callable[P, Any]]:
-        """A decorator for plain functions; see `AsyncClient.locked`."""
+        """Decorate a blocking function so that each call runs under a lock.
+
+        Args:
+            templates: One or several key templates, such as `"customer:{customer_id}"`, filled from the arguments.
+            on_held: If the lock is taken, `raise` `NotAcquired`, `skip` the call and return None, or `wait` indefinitely.
+            **keywords: The options of `lock`.
+
+        Returns:
+            The decorator. Inside the function, `holdfast.current_grant()` returns the grant.
+
+        Raises:
+            ValueError: A template or an option is invalid.
+            TypeError: The function cannot be decorated.
+        """
         keywords["wait"] = wait_of(on_held, keywords.get("wait", 0.0))
-        self._lock("-", keywords)  # raises for an unusable option at decoration
+        self._lock("-", keywords)  # validate the options at decoration time
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
             return locked_blocking(
@@ -185,7 +257,20 @@ class Client(BlockingClusterCalls):
     def once(
         self, key: str, **keywords: Unpack[OnceKeywords]
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Decorate a blocking function so that it takes effect once for each key. See `AsyncClient.once`."""
+        """Decorate a blocking function so that it takes effect once per key. Duplicate calls return the stored result.
+
+        Args:
+            key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
+            **keywords: The options of `AsyncClient.once`.
+
+        Returns:
+            The decorator, which keeps the signature of the function.
+
+        Raises:
+            Unsuitable: The store is Redis.
+            TypeError: The function is an `async def`, or an option has the wrong type.
+            ValueError: A template or an option is invalid.
+        """
         check_usage(self._settings, key)
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
@@ -207,7 +292,20 @@ class Client(BlockingClusterCalls):
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
     ) -> bool:
-        """Acquire `key` for the calling thread. True: it has the lock. See `AsyncClient.acquire_lock`."""
+        """Acquire a lock for the calling thread, and keep renewing it until `release_lock`.
+
+        Args:
+            key: The key to lock.
+            wait: Seconds to wait for the key, or None to wait indefinitely.
+            max_hold: The maximum number of seconds to hold the lock, or None for no limit.
+
+        Returns:
+            True if the lock was acquired; False if it was unavailable or this thread already holds it.
+
+        Raises:
+            Unreachable: No node accepted the request.
+            UnknownOutcome: The outcome could not be determined. The request is withdrawn in the background.
+        """
         thread = self._running()
         holder = self._holder()
         asked = ask(thread.client._holds.client, key)
@@ -217,8 +315,15 @@ class Client(BlockingClusterCalls):
         )
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
-        """Release a lock that was acquired by `acquire_lock`. Any thread may do it, and a signal handler. See
-        `AsyncClient.release_lock`."""
+        """Release a lock that was acquired with `acquire_lock`. Any thread or signal handler may call this.
+
+        Args:
+            key: The key or its grant.
+            failed: Record the hold as failed and keep its checkpoint.
+
+        Returns:
+            False if there was nothing to release, or if the release is unacknowledged and being retried in the background.
+        """
         thread = self._here()
         if thread is None:
             found: Grant | str = NOT_HELD if not self._is_child else NOT_OF_A_CHILD
@@ -236,28 +341,38 @@ class Client(BlockingClusterCalls):
             return False
 
     def grant_of(self, key: str) -> BlockingGrant | None:
-        """The calling thread's grant from `acquire_lock`; None if it does not have the lock. See `AsyncClient.grant_of`."""
+        """Return the calling thread's grant from `acquire_lock`, or None if it does not hold the lock.
+
+        Args:
+            key: The locked key.
+        """
         thread = self._here()
         if thread is None:
             return None
         return cast("BlockingGrant | None", thread.client._holds.plain(key, self._holder()))
 
     def report_late_write(self, stale: Stale) -> None:
-        """See `AsyncClient.report_late_write`."""
+        """Report to the cluster that a resource rejected a write with a stale fencing token.
+
+        The report is best-effort: the call returns immediately and never raises. Pass this method as `on_refused` of a guard.
+
+        Args:
+            stale: The error with which the resource rejected the write.
+        """
         try:
             thread = self._running()
         except ClientClosed:
-            log.debug("a refused late write was not reported: the client was closed")
+            log.debug("a stale write was not reported to the cluster: the client was closed")
             return
         thread.tell(thread.client._late_writes.tell, stale)
 
     def _here(self) -> LoopThread | None:
-        """The thread of this process, if it runs."""
+        """Return the event loop thread if it is running in this process, or None."""
         thread = self._thread
         return None if self._is_closed or thread is None or not thread.is_ours else thread
 
     def __reduce__(self) -> tuple[type[Client], tuple[Settings, Callable[[], Ports]]]:
-        """Pickled as its settings. In another process it becomes a separate client without the holds of this one."""
+        """Pickle only the settings, so that unpickling creates a separate client without any holds."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         return type(self), (self._settings, self._ports)
@@ -278,8 +393,10 @@ class Client(BlockingClusterCalls):
         self.close()
 
     def close(self) -> None:
-        """Close the session, which releases all locks, and end the thread. May be called twice. The locks of other threads that
-        still run expire instead, because these threads cannot be stopped."""
+        """Close the session, releasing its locks, and stop the background thread. Calling this again has no effect.
+
+        Locks of other threads that are still running are left to expire, because those threads cannot be stopped.
+        """
         self._is_closed = True
         with self._starting:
             thread, self._thread = self._thread, None
@@ -295,7 +412,7 @@ class Client(BlockingClusterCalls):
         return f"<Client of {thread.client!r}>"
 
     def _running(self) -> LoopThread:
-        """The thread of this process, started on first use."""
+        """Return this process's event loop thread, starting it on first use."""
         thread = self._thread
         if thread is not None and thread.is_ours and not self._is_closed:
             return thread
@@ -315,7 +432,7 @@ class Client(BlockingClusterCalls):
             return running
 
     def _holder(self) -> object:
-        """The object that stands for the calling thread."""
+        """Return the object that identifies the calling thread as a lock holder."""
         holder: object = getattr(self._local, "holder", None)
         if holder is None:
             holder = self._local.holder = ThreadHolder()
@@ -325,7 +442,7 @@ class Client(BlockingClusterCalls):
         return holder
 
     def _forked(self) -> None:
-        """In the child of a fork: drop everything of the parent. A thread of the parent may hold the old lock."""
+        """Reset the client in a forked child, including its mutex, which a parent thread may have held."""
         self._is_child = True
         if self._thread is not None:
             forks.keep_for_ever(self._thread)
@@ -335,7 +452,7 @@ class Client(BlockingClusterCalls):
 
 
 class _Life:
-    """Collected when its thread ends."""
+    """A thread-local sentinel whose garbage collection signals that its thread has ended."""
 
 
 def _thread_ended(client_ref: weakref.ref[Client], holder: object) -> None:

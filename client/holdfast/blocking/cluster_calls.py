@@ -1,4 +1,4 @@
-"""The blocking form of `holdfast.cluster_calls`: each call runs the asynchronous one on the client's thread and waits for it."""
+"""The read and operator calls of the blocking client, which run their asynchronous forms on the event loop thread."""
 
 from __future__ import annotations
 
@@ -22,36 +22,46 @@ if TYPE_CHECKING:
 
 
 class BlockingClusterCalls(ABC):
-    """The base of `Client`."""
+    """The base class that gives `Client` its status, history and operator calls."""
 
     @abstractmethod
     def _running(self) -> LoopThread:
-        """The thread of this process, started on first use."""
+        """Return this process's event loop thread, starting it on first use."""
 
     def status(self) -> ClusterInfo:
-        """See `AsyncClient.status`."""
+        """Return the cluster status from the first node that responds."""
         thread = self._running()
         return thread.run(thread.client.status())
 
     def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
-        """See `AsyncClient.statuses`."""
+        """Return the cluster status, or the error, from each endpoint."""
         thread = self._running()
         return thread.run(thread.client.statuses())
 
     def reports(self) -> dict[str, NodeReport | HoldfastError]:
-        """See `AsyncClient.reports`."""
+        """Return the node's diagnostic report, or the error, from each endpoint."""
         thread = self._running()
         return thread.run(thread.client.reports())
 
     def read_lock(self, key: str) -> LockInfo:
-        """See `AsyncClient.read_lock`."""
+        """Return the holders and waiters of a key, with a linearizable read.
+
+        Args:
+            key: The key to read.
+        """
         thread = self._running()
         return thread.run(thread.client.read_lock(key))
 
     def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
     ) -> LockPage:
-        """See `AsyncClient.list_locks`."""
+        """Return one page of the locks that are held or waited for, sorted by key.
+
+        Args:
+            prefix: List only keys with this prefix.
+            limit: The maximum page size.
+            after: The `next` cursor of the previous page.
+        """
         thread = self._running()
         return thread.run(thread.client.list_locks(prefix, limit=limit, after=after))
 
@@ -63,8 +73,20 @@ class BlockingClusterCalls(ABC):
         restart: bool = False,
         timeout: float | None = None,
     ) -> BlockingWatch:
-        """See `AsyncClient.watch`. `timeout`: the iteration ends if no event came for this many seconds, and may be
-        started again; None: it waits as long as it takes."""
+        """Watch lock events, continuing on another node if one fails.
+
+        Args:
+            prefix: Watch only keys with this prefix.
+            after: The revision to resume from, or None to start now.
+            restart: If events were dropped, yield `Restarted` instead of raising `NoLongerKept`.
+            timeout: Seconds without an event after which iteration stops (it can be resumed), or None for no limit.
+
+        Returns:
+            An iterator of events. Used in a `with` block, it misses no event after the block is entered.
+
+        Raises:
+            ValueError: `timeout` is negative.
+        """
         check_timeout(timeout)
         thread = self._running()
         return BlockingWatch(
@@ -80,7 +102,15 @@ class BlockingClusterCalls(ABC):
         after: int = 0,
         limit: int = 100,
     ) -> HistoryPage:
-        """See `AsyncClient.history_page`."""
+        """Return one page of the retained events of a key, oldest first.
+
+        Args:
+            key: The key to read.
+            since: The earliest time to include, as an aware datetime or Unix seconds.
+            until: The latest time to include.
+            after: The `next` cursor of the previous page.
+            limit: The maximum page size.
+        """
         thread = self._running()
         page = thread.client.history_page(key, since=since, until=until, after=after, limit=limit)
         return thread.run(page)
@@ -92,17 +122,38 @@ class BlockingClusterCalls(ABC):
         since: datetime | float | None = None,
         until: datetime | float | None = None,
     ) -> Iterator[Record]:
-        """See `AsyncClient.history`."""
+        """Iterate over all retained events of a key, oldest first.
+
+        Args:
+            key: The key to read.
+            since: The earliest time to include, as an aware datetime or Unix seconds.
+            until: The latest time to include.
+        """
         thread = self._running()
         return each(thread, thread.client.history(key, since=since, until=until))
 
     def export_history(self, *, after: int = 0) -> Iterator[bytes]:
-        """See `AsyncClient.export_history`."""
+        """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
+
+        Args:
+            after: Omit the blocks up to this revision.
+
+        Returns:
+            An iterator of chunks to write to a file.
+
+        Raises:
+            NoLongerKept: The events after `after` were dropped.
+            Unreachable: The cluster cannot be reached. An interrupted export has no `end` line.
+        """
         thread = self._running()
         return each(thread, thread.client.export_history(after=after))
 
     def explain(self, key: str) -> Explanation:
-        """See `AsyncClient.explain`."""
+        """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
+
+        Args:
+            key: The key to diagnose.
+        """
         thread = self._running()
         return thread.run(thread.client.explain(key))
 
@@ -114,14 +165,35 @@ class BlockingClusterCalls(ABC):
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """See `AsyncClient.closures`."""
+        """Return one page of the keys that are delayed, in doubt or done, sorted by key.
+
+        Args:
+            prefix: List only keys with this prefix.
+            by: List only `delay`, `in_doubt` or `done` keys.
+            limit: The maximum page size.
+            after: The `next` cursor of the previous page.
+        """
         thread = self._running()
         return thread.run(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
     def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
     ) -> Forced:
-        """See `AsyncClient.force_release`."""
+        """End the hold of a key without its holder's consent.
+
+        Args:
+            key: The key to release. All readers of a shared lock are ended together.
+            reason: The reason, for the history.
+            operator: The operator's name, for the history.
+            token: The token of the hold to end, or None for the current holders.
+
+        Returns:
+            The ended tokens, and a `floor` to give to the resource so that it rejects the old holders.
+
+        Raises:
+            Refused: There is no such hold (code `not_held`).
+            UnknownOutcome: Some holds may not have ended. Call again.
+        """
         thread = self._running()
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run(work)
@@ -136,7 +208,19 @@ class BlockingClusterCalls(ABC):
         result: str | None = None,
         retain: float | None = None,
     ) -> bool:
-        """See `AsyncClient.resolve`."""
+        """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
+
+        Args:
+            key: The closed key.
+            token: The token of the hold that closed it.
+            reason: The reason, for the history.
+            operator: The operator's name, for the history.
+            result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
+            retain: Seconds to keep `result`. The default is 30 days.
+
+        Returns:
+            False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
+        """
         thread = self._running()
         work = thread.client.resolve(
             key, token=token, reason=reason, operator=operator, result=result, retain=retain

@@ -1,4 +1,4 @@
-"""Leader election in the blocking API; see `holdfast.election`."""
+"""Leader election in the blocking API."""
 
 from __future__ import annotations
 
@@ -18,36 +18,48 @@ if TYPE_CHECKING:
 
 
 class Elector(Protocol):
-    """What an election needs of its client."""
+    """The methods of the blocking client that an election uses."""
 
-    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]: ...
+    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]: 
+        """Return an exclusive lock on a key."""
 
     def _running(self) -> LoopThread: ...
 
 
 class BlockingElection:
-    """Made by `Client.election`."""
+    """A leader election for threads. Create one with `Client.election`."""
 
     def __init__(self, client: Elector, name: str) -> None:
         self._client = client
         self._name = name
 
     def campaign(self, **keywords: Unpack[HoldKeywords]) -> BlockingCampaign:
-        """`with election.campaign() as leadership`; see `Election.campaign`. A body cannot be cancelled here: it asks
-        `leadership.is_leader`, and `on_lost` is called."""
+        """Campaign for leadership, for the duration of a `with` block.
+
+        A thread cannot be cancelled when leadership is lost, so the block must check `is_leader` or pass `on_lost`.
+
+        Args:
+            **keywords: The options of `Client.lock`. By default, `wait` is unlimited.
+
+        Returns:
+            A context manager that yields the leadership once this thread is elected.
+        """
         keywords.setdefault("wait", None)
         return BlockingCampaign(self._client, self._client.lock(self._name, **keywords))
 
     def observe(self, *, timeout: float | None = None) -> Iterator[Leader | None]:
-        """Who leads now, then each change; see `Election.observe`. Ends when nothing changed for `timeout` seconds (None:
-        never)."""
+        """Iterate over the current leader and each change of leader. None means that there is no leader.
+
+        Args:
+            timeout: Seconds without a change after which iteration stops, or None for no limit.
+        """
         check_timeout(timeout)
         thread = self._client._running()
         return each(thread, thread.client.election(self._name).observe(), timeout)
 
 
 class BlockingCampaign:
-    """Made by `BlockingElection.campaign`."""
+    """A context manager that waits for leadership on entry and resigns on exit."""
 
     def __init__(self, client: Elector, lock: BlockingLock[BlockingGrant]) -> None:
         self._client = client
@@ -66,7 +78,11 @@ class BlockingCampaign:
 
 
 class BlockingLeadership:
-    """That this thread leads; see `Leadership`."""
+    """The leadership that a thread has won in an election.
+
+    Attributes:
+        grant: The grant of the election's lock.
+    """
 
     def __init__(self, core: LoopThread, grant: BlockingGrant) -> None:
         self._thread = core
@@ -74,17 +90,21 @@ class BlockingLeadership:
 
     @property
     def epoch(self) -> int:
-        """See `Leadership.epoch`."""
+        """The fencing token of this leadership. Systems that the leader writes to should reject lower ones."""
         return self.grant.token
 
     @property
     def is_leader(self) -> bool:
-        """See `Leadership.is_leader`."""
+        """Whether this thread is certainly still the leader. It becomes False as soon as that is uncertain."""
         return self.grant.remaining() > 0.0
 
     def __repr__(self) -> str:
         return f"<BlockingLeadership by {self.grant!r}>"
 
     def resign(self) -> bool:
-        """See `Leadership.resign`."""
+        """Give up the leadership now.
+
+        Returns:
+            False if the leadership had already ended, or if the release is unacknowledged and being retried in the background.
+        """
         return self._thread.run(self._thread.client._release(self.grant))

@@ -14,13 +14,14 @@ if TYPE_CHECKING:
 
 
 class Runner(Protocol):
-    """Runs a coroutine on the client's event loop, and waits for it."""
+    """An interface for running coroutines on the client's event loop from another thread."""
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None: ...
+    def run(self, work: Coroutine[Any, Any, None]) -> None: 
+        """Run a coroutine on the client's event loop and wait for it to finish."""
 
 
 class BlockingGrant(Grant):
-    """An exclusive hold in the blocking API. Its calls block."""
+    """An acquired exclusive lock in the blocking API."""
 
     __slots__ = ("_runner",)
 
@@ -31,24 +32,48 @@ class BlockingGrant(Grant):
 
     @property
     def fence(self) -> int:
-        """See `AsyncGrant.fence`."""
+        """The fencing token. Pass it to the resource, which rejects tokens below the highest it has seen."""
         return self.token
 
     def checkpoint(self, value: str) -> None:
-        """See `AsyncGrant.checkpoint`."""
+        """Store the progress of the work durably, for the next holder to read if this hold ends uncleanly or fails.
+
+        Args:
+            value: Up to 4,096 bytes of text, which replace the previous checkpoint.
+
+        Raises:
+            LockLost: The hold has ended.
+            LimitReached: There is no room for the checkpoint.
+            UnknownOutcome: The checkpoint may have been stored. Call again.
+            Unreachable: No node accepted the request.
+            Unsuitable: The store is SQL or Redis.
+        """
         self._raise_if_lost()  # first: a forked child has no event loop that could raise it
         self._runner.run(checkpoint(self, value))
 
     def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
     ) -> None:
-        """See `AsyncGrant.complete`."""
+        """Store a result durably and end the hold. Until the result expires, acquiring the key raises `AlreadyDone`.
+
+        Args:
+            result: Up to 4,096 bytes of text.
+            retain: Seconds to keep the result, from 1 second to 30 days.
+            key: The held key or keys whose work is done; the others are released. The default is all keys.
+
+        Raises:
+            LockLost: The hold had already ended.
+            LimitReached: There is no room for the result. The lock is still held.
+            UnknownOutcome: The result may have been stored. Call again with the same result.
+            Unreachable: No node accepted the request.
+            Unsuitable: The store is Redis.
+        """
         self._raise_if_lost()
         self._runner.run(complete(self, result, retain, key))
 
 
 def grants_of(runner: Runner) -> Callable[[], Grant]:
-    """Makes the exclusive grants of the blocking client that `runner` belongs to, before `Grant._begin`."""
+    """Return a factory of uninitialized `BlockingGrant` objects that make their calls through `runner`."""
 
     def new_grant() -> Grant:
         grant = BlockingGrant.__new__(BlockingGrant)

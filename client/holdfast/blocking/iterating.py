@@ -1,4 +1,4 @@
-"""Blocking iteration over what the asynchronous client yields: one call on its thread for each item."""
+"""Blocking iteration over the asynchronous iterators of the client."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ T = TypeVar("T")
 
 
 class End:
-    """There is no further item. None cannot say this, because observers of an election yield it."""
+    """The sentinel for the end of an iteration. None cannot serve, because election observers yield it."""
 
 
 async def next_of(thread: LoopThread, items: AsyncIterator[T], seconds: float | None) -> T | End:
-    """The next item, or `End` if none came within `seconds` (None: no limit)."""
+    """Return the next item of an asynchronous iterator, or the end sentinel on exhaustion or after `seconds`."""
     try:
         if seconds is None:
             return await anext(items)
@@ -31,7 +31,7 @@ async def next_of(thread: LoopThread, items: AsyncIterator[T], seconds: float | 
 
 
 def each(thread: LoopThread, items: AsyncIterator[T], timeout: float | None = None) -> Iterator[T]:
-    """All items of an asynchronous generator, which is closed when this one ends."""
+    """Iterate synchronously over an asynchronous generator, and close it afterwards."""
     try:
         while not isinstance(item := thread.run(next_of(thread, items, timeout)), End):
             yield item
@@ -48,6 +48,6 @@ async def _close(items: AsyncIterator[T]) -> None:
 
 
 def check_timeout(timeout: float | None) -> None:
-    """Raises `ValueError`."""
+    """Raise `ValueError` unless `timeout` is None or a non-negative number of seconds."""
     if timeout is not None and not timeout >= 0:
-        raise ValueError(f"timeout is a number of seconds, 0 or more, or None; not {timeout!r}")
+        raise ValueError(f"timeout must be None or a number of seconds, 0 or more; got {timeout!r}")

@@ -1,4 +1,4 @@
-"""The event loop of the blocking API: its thread, and the calls that are handed to it from other threads.
+"""The background thread that runs the event loop of the blocking API and accepts calls from other threads.
 
 Rules:
 * It belongs to the process that made it; a forked child does not use it. It runs until the last thread of the program has ended.
@@ -40,11 +40,11 @@ log: logging.Logger = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 SHUTDOWN_SECONDS: Final = 10.0
-"""For the thread to end after `aclose`, which has bounds of its own. After that the thread ends with the process."""
+"""How long closing waits for the event loop thread to end before leaving it to die with the process."""
 
 
 class LoopThread:
-    """The event loop on its thread, and the client on that loop. Belongs to the process that made it."""
+    """A background thread with an event loop and an asynchronous client, usable only in the process that created it."""
 
     def __init__(self, settings: Settings, ports: Ports) -> None:
         self._pid = os.getpid()
@@ -64,11 +64,14 @@ class LoopThread:
         work: Coroutine[Any, Any, T],
         give_back: Callable[[T], Coroutine[Any, Any, object] | None] = lambda _: None,
     ) -> T:
-        """Run `work` on the loop and return its result. If the caller is interrupted, `work` is cancelled, or `give_back` undoes
-        its result. Raises `ClientClosed` in a forked child, which has no such thread."""
+        """Run a coroutine on the event loop and block until it returns.
+
+        If the caller is interrupted, `work` is cancelled or `give_back` undoes its result. In a forked child this raises
+        `ClientClosed`.
+        """
         if not self.is_ours:
             work.close()
-            raise ClientClosed("this belongs to the process that this one was forked from")
+            raise ClientClosed("this object belongs to the parent of this forked process; create a new one here")
         if threading.current_thread() is self._thread:
             work.close()
             raise RuntimeError("the blocking client cannot be used on its own event loop")
@@ -91,7 +94,10 @@ class LoopThread:
         return result
 
     def _hand_over(self, call: Call) -> None:
-        """If the loop ends at this moment, either `_serve` finds the call or this method sees `_has_ended`."""
+        """Submit a call to the event loop, or fail it if the loop has ended.
+
+        If the loop ends at this moment, either `_serve` finds the call or this method sees `_has_ended`.
+        """
         self._calls.add(call)
         self.tell(Call.start, call)
         if self._has_ended:
@@ -99,23 +105,23 @@ class LoopThread:
 
     @property
     def is_ours(self) -> bool:
-        """Whether this process made it. A forked child does not use it."""
+        """Whether the thread was started by the current process rather than inherited through a fork."""
         return self._pid == os.getpid()
 
     def tell(self, what: Callable[[T], object], value: T) -> None:
-        """Run `what(value)` on the loop soon, if there still is one. Never waits."""
+        """Schedule `what(value)` on the event loop without waiting. Do nothing if the loop has closed."""
         try:
             self._loop.call_soon_threadsafe(what, value)
         except RuntimeError:
-            log.debug("a call was made to an event loop that had ended")
+            log.debug("callback dropped: the client's event loop has closed")
 
     def stop(self, seconds: float = SHUTDOWN_SECONDS) -> None:
-        """Close the client and end the thread, within `seconds`. Harmless to repeat, and in a child of the process."""
+        """Close the client and wait up to `seconds` for the thread to end. This is safe to repeat, or to call after a fork."""
         if self.begin_stop() and threading.current_thread() is not self._thread:
             self._thread.join(seconds)
 
     def begin_stop(self) -> bool:
-        """The same without waiting, for the garbage collector, which runs on any thread. False: it belongs to another process."""
+        """Start closing the client without waiting, and return False in a forked child. Finalizers may call this."""
         if not self.is_ours:
             return False
         if not self.is_stopped:
@@ -124,7 +130,9 @@ class LoopThread:
         return True
 
     def _begin_end(self, closing: threading.Thread) -> None:
-        """Other threads go on with what they do under their locks:
+        """Close the client on its loop, leaving the locks of still-running threads to expire.
+
+        Releasing those locks would be unsafe:
 
         time 0  Ctrl-C ends the main thread's `with client`, while a thread captures a payment
         time 1  if the lock were released now, another worker would capture it too, and see a clean end before it
@@ -152,13 +160,13 @@ class LoopThread:
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         finally:
             self._has_ended = True
-            for call in list(self._calls):  # came after the last turn of the loop
+            for call in list(self._calls):  # submitted after the loop's last iteration
                 call.drop()
             self._loop.close()
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """An event loop whose threads take work for as long as the program has threads."""
+    """Create an event loop whose default executor keeps working after the main thread has ended."""
     loop = asyncio.new_event_loop()
     plain = loop.run_in_executor
 
@@ -171,8 +179,10 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 class Call:
-    """One call from a thread. Everything but `done` is touched on the loop only, so that nothing can fall between finishing and
-    abandoning."""
+    """A coroutine that another thread has submitted to the event loop.
+
+    Everything except `done` is accessed on the loop only, so that completion cannot race with abandonment.
+    """
 
     def __init__(
         self,
@@ -180,7 +190,7 @@ class Call:
         give_back: Callable[[Any], Coroutine[Any, Any, object] | None],
         calls: set[Call],
     ) -> None:
-        """`calls`: those that are under way; it takes itself out."""
+        """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.
         self.done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
         self._work = work
@@ -190,11 +200,12 @@ class Call:
         self._returning: asyncio.Task[object] | None = None
 
     def start(self) -> None:
+        """Start the coroutine as a task on the running loop."""
         self._task = asyncio.get_running_loop().create_task(self._work, name="holdfast: call")
         self._task.add_done_callback(self._finished)
 
     def abandon(self) -> None:
-        """The caller was interrupted: cancel the task, or undo its result."""
+        """Cancel the task, or undo its result, because the calling thread was interrupted."""
         task = self._task
         if task is None:
             return self.drop()  # it was interrupted before the loop had started the call
@@ -206,7 +217,7 @@ class Call:
         return None
 
     def drop(self) -> None:
-        """The loop has ended: the waiting caller gets `ClientClosed`. May be called twice."""
+        """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""
         self._calls.discard(self)
         if self._task is None:
             self._work.close()
@@ -223,12 +234,14 @@ class Call:
 
 
 _threads: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()
-"""Including those that are stopping: the process waits for them at its end, so that their locks are released."""
+"""All event loop threads, including stopping ones. The process waits for them at exit so that their locks are released."""
 
 
 def _stop_all() -> None:
-    """At the end of the process: release all locks now instead of after the TTL. All clients stop at the same time, so that ten of
-    them take no longer than one if the cluster does not respond."""
+    """Close all blocking clients at process exit, so that their locks are released before the TTL.
+
+    The clients stop concurrently and share one timeout, in case the cluster does not respond.
+    """
     threads = list(_threads)
     clock = BootClock()
     give_up_at = clock.now() + SHUTDOWN_SECONDS

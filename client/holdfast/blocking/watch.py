@@ -1,6 +1,6 @@
-"""`for event in client.watch("payments/")`: the blocking form of `Watch`.
+"""Blocking iteration over lock events.
 
-Rule: a watch that is open during a fork belongs to the parent. The child neither uses it (`ClientClosed`) nor closes it.
+Invariant: a watch that is open during a fork belongs to the parent. The child neither uses it (`ClientClosed`) nor closes it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class BlockingWatch:
-    """Made by `Client.watch`. For one thread at a time."""
+    """An iterator of lock events, for one thread at a time. Create one with `Client.watch`."""
 
     def __init__(self, core: LoopThread, watch: Watch, timeout: float | None) -> None:
         self._thread = core
@@ -27,12 +27,12 @@ class BlockingWatch:
         forks.on_fork(self)
 
     def _forked(self) -> None:
-        """In the child: its connection is the parent's."""
+        """Keep a forked child from garbage-collecting, and so closing, the parent's connection."""
         forks.keep_for_ever(self._watch)
 
     @property
     def revision(self) -> int | None:
-        """See `Watch.revision`."""
+        """The event log revision reached so far. Pass it as `after` to resume in a new watch."""
         return self._watch.revision
 
     def __iter__(self) -> BlockingWatch:
@@ -57,7 +57,7 @@ class BlockingWatch:
         self.close()
 
     def close(self) -> None:
-        """End it, and its connection."""
+        """Stop watching and close the watch's connection."""
         if self._thread.is_ours and not self._thread.is_stopped:
             self._thread.run(self._close())
 

@@ -1,7 +1,7 @@
-"""The bodies of responses: one struct for each, and how the values of the lock table become it.
+"""Response body types, and their conversion from lock table values.
 
-Rule: pure. Only the creator of a session sees its id; everybody else sees `session_ref`. `openapi.yaml` describes these structs,
-and tests compare the two. `history_views` has the bodies of the event log.
+Invariant: pure. Only the creator of a session sees its id; everybody else sees `session_ref`. `openapi.yaml` describes these
+structs, and tests compare the two. `history_views` has the bodies of the event log.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ T = TypeVar("T")
 
 
 class HolderView(msgspec.Struct, frozen=True):
+    """The holder of a lock in an API response."""
     token: int
     session_ref: str
     owner: str | None
@@ -39,6 +40,7 @@ class HolderView(msgspec.Struct, frozen=True):
 
 
 class QueuedView(msgspec.Struct, frozen=True):
+    """A waiting acquire request in an API response."""
     session_ref: str
     owner: str | None
     context: str | None
@@ -50,8 +52,11 @@ class QueuedView(msgspec.Struct, frozen=True):
 
 
 class PreviousView(msgspec.Struct, omit_defaults=True, frozen=True):
-    """`floor` only of a forced end; `resolved` only if an operator has looked into an unclean one; `failed` only if the
-    holder released it with the work unfinished."""
+    """The previous hold of a key in an API response.
+
+    `floor` is present after a force-release, `resolved` after an operator has checked an unclean end, and `failed` if the
+    holder released with its work unfinished.
+    """
 
     token: int
     ended: str
@@ -61,12 +66,13 @@ class PreviousView(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class CheckpointView(msgspec.Struct, frozen=True):
+    """A checkpoint in an API response, with the token that wrote it."""
     token: int
     value: str
 
 
 class ClosureView(msgspec.Struct, frozen=True):
-    """A free key that is not granted. `remaining_ms` null: until it is resolved."""
+    """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved."""
 
     key: str
     by: str
@@ -77,7 +83,10 @@ class ClosureView(msgspec.Struct, frozen=True):
 
 
 class BlockedView(msgspec.Struct, frozen=True):
-    """One step of a circle: this task waits for `key`, which the next one holds under `token` (null: for which it waits ahead)."""
+    """One edge of a deadlock cycle in an API response.
+
+    This task waits for `key`. The next task holds the key with `token` or, if `token` is null, is queued ahead.
+    """
 
     session_ref: str
     context: str | None
@@ -87,8 +96,10 @@ class BlockedView(msgspec.Struct, frozen=True):
 
 
 class LockState(msgspec.Struct, frozen=True):
-    """`waiters` is the head of the queue in the order of the grants to come; `queue_length` counts all of it. `holders` are
-    the first hundred; `holder_count` counts all, if there are more."""
+    """The state of one key in an API response.
+
+    Long lists are truncated. `queue_length` counts all waiters, and `holder_count` is present if holders were omitted.
+    """
 
     key: str
     holders: list[HolderView]
@@ -103,6 +114,7 @@ class LockState(msgspec.Struct, frozen=True):
 
 
 class LockPage(msgspec.Struct, frozen=True):
+    """One page of a lock listing, with the cursor for the next page."""
     locks: list[LockState]
     next: str | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -110,6 +122,7 @@ class LockPage(msgspec.Struct, frozen=True):
 
 
 class ClosedPage(msgspec.Struct, frozen=True):
+    """One page of a closed-key listing, with the cursor for the next page."""
     closed: list[ClosureView]
     next: str | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -117,30 +130,33 @@ class ClosedPage(msgspec.Struct, frozen=True):
 
 
 class Check(msgspec.Struct, frozen=True):
+    """The response that says whether a token currently holds a key."""
     current: bool
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class SessionView(msgspec.Struct, frozen=True):
+    """The response to opening a session."""
     session: str
     ttl_ms: int
     remaining_ms: int
 
 
 class RenewedView(msgspec.Struct, frozen=True):
-    """`forced`: tokens of holds that an operator ended; told until the client releases them."""
+    """The response to a lease renewal. `forced` lists force-released tokens until the client releases them."""
 
     remaining_ms: int
     forced: list[int]
 
 
 class SessionClosedView(msgspec.Struct, frozen=True):
+    """The response to closing a session, with the tokens that were released."""
     released: list[int]
 
 
 class GrantView(msgspec.Struct, frozen=True):
-    """`previous` and `checkpoint`: of one key, that of it or null; of several, a mapping from each key to that."""
+    """The response to a successful acquire. For several keys, `previous` and `checkpoint` are mappings by key."""
 
     token: int
     fence: int | dict[str, int] | None
@@ -156,36 +172,44 @@ class GrantView(msgspec.Struct, frozen=True):
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
+    """The response to releasing a lock."""
     released: bool
 
 
 class CompletedView(msgspec.Struct, frozen=True):
+    """The response to completing a hold, with the remaining retention time of its result."""
     completed: bool
     remaining_ms: int
 
 
 class CheckpointWritten(msgspec.Struct, frozen=True):
+    """The response to storing a checkpoint."""
     written: bool
 
 
 class ForceReleasedView(msgspec.Struct, frozen=True):
+    """The response to a force-release: the ended tokens, and a fencing token above all of them."""
     released: list[int]
     floor: int
 
 
 class NotedView(msgspec.Struct, frozen=True):
+    """The response to a report of a write with a stale fencing token."""
     noted: bool
 
 
 class ResolvedView(msgspec.Struct, frozen=True):
+    """The response to resolving a closed key."""
     resolved: bool
 
 
 class CancelledView(msgspec.Struct, frozen=True):
+    """The response to cancelling an acquire, with the token that was released, if any."""
     released: int | None
 
 
 class MemberView(msgspec.Struct, frozen=True):
+    """One node in a cluster status response."""
     name: str
     http: str
     raft: str
@@ -195,6 +219,7 @@ class MemberView(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
+    """The cluster status as the responding node sees it."""
     cluster: str
     node: str
     leader: str | None
@@ -208,36 +233,43 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 
 class Alive(msgspec.Struct, frozen=True):
+    """The response to a liveness probe."""
     alive: bool
 
 
 class Ready(msgspec.Struct, frozen=True):
+    """The response to a readiness probe."""
     ready: bool
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
+    """The response to a step-down request, naming the new leader."""
     leader: str
 
 
 class Reloaded(msgspec.Struct, frozen=True):
+    """The response to a configuration reload."""
     epoch: int
 
 
 class NodeReplaced(msgspec.Struct, frozen=True):
+    """The response to replacing a node's data directory."""
     node: str
 
 
 class MemberAdded(msgspec.Struct, frozen=True):
-    """It learns, and votes once it has caught up."""
+    """The response to adding a node, which starts as a learner and votes once it has caught up."""
 
     added: str
 
 
 class MemberRemoved(msgspec.Struct, frozen=True):
+    """The response to removing a node from the cluster."""
     removed: str
 
 
 def holder_view(holder: Holder, session_ref: Callable[[str], str]) -> HolderView:
+    """Convert a holder to its response form, hiding its session id."""
     return HolderView(
         holder.token,
         session_ref(holder.session),
@@ -251,6 +283,7 @@ def holder_view(holder: Holder, session_ref: Callable[[str], str]) -> HolderView
 
 
 def queued_view(waiter: WaiterView, session_ref: Callable[[str], str]) -> QueuedView:
+    """Convert a waiter to its response form, hiding its session id."""
     return QueuedView(
         session_ref(waiter.session),
         waiter.owner,
@@ -264,6 +297,7 @@ def queued_view(waiter: WaiterView, session_ref: Callable[[str], str]) -> Queued
 
 
 def previous_view(previous: Previous | None) -> PreviousView | None:
+    """Convert the record of a previous hold, if any, to its response form."""
     if previous is None:
         return None
     return PreviousView(
@@ -272,23 +306,26 @@ def previous_view(previous: Previous | None) -> PreviousView | None:
 
 
 def checkpoint_view(note: Note | None) -> CheckpointView | None:
+    """Convert a stored checkpoint, if any, to its response form."""
     return None if note is None else CheckpointView(note.token, note.value)
 
 
 def closure_view(closed: ClosedView) -> ClosureView:
+    """Convert a closed key to its response form."""
     return ClosureView(
         closed.key, closed.by, closed.token, closed.ended, closed.remaining_ms, closed.result
     )
 
 
 def blocked_view(blocked: Blocked, session_ref: Callable[[str], str]) -> BlockedView:
+    """Convert an edge of a deadlock cycle to its response form, hiding its session id."""
     return BlockedView(
         session_ref(blocked.session), blocked.context, blocked.owner, blocked.key, blocked.token
     )
 
 
 def lock_state(lock: LockView, session_ref: Callable[[str], str], shown_max: int) -> LockState:
-    """`shown_max`: of the holders, and of the waiters."""
+    """Convert the state of a key to a response that lists at most `shown_max` holders and waiters each."""
     return LockState(
         lock.key,
         [holder_view(h, session_ref) for h in lock.holders[:shown_max]],
@@ -302,14 +339,15 @@ def lock_state(lock: LockView, session_ref: Callable[[str], str], shown_max: int
 
 
 def holder_count(count: int, shown_max: int) -> int | msgspec.UnsetType:
-    """What is said of how many there are: nothing if all of them are shown."""
+    """Return the `holder_count` response field, which is omitted unless the list of holders is truncated."""
     return count if count > shown_max else msgspec.UNSET
 
 
 def grant_view(granted: Granted) -> GrantView:
+    """Convert a grant to the response of an acquire."""
     keys = granted.keys
     fence = granted.fence
-    # The machine says nothing where no key has a checkpoint: that is nearly always.
+    # The table omits the checkpoints if no key has one.
     checkpoints = granted.checkpoints or (None,) * len(keys)
     return GrantView(
         granted.token,
@@ -334,6 +372,8 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 def aged(body: S, age_ms: int | None) -> S:
-    """The same answer as one node's own view: milliseconds since the node last knew that it had applied everything committed, None
-    if it never has."""
+    """Mark a response as a local, possibly stale read.
+
+    `age_ms` is the time since the node last knew that it had applied all committed entries, or None if it never has.
+    """
     return msgspec.structs.replace(body, consistency="local", age_ms=age_ms)

@@ -1,7 +1,4 @@
-"""Where the events of a watch begin, and which events belong to it.
-
-Rule: pure; the event log is passed in. Each way in sends the events in its own form.
-"""
+"""The starting revision and key filter of a watch, shared by all transports."""
 
 from __future__ import annotations
 
@@ -18,8 +15,11 @@ if TYPE_CHECKING:
 
 
 def begin_after(event_log: EventLog, after: int | None) -> int:
-    """The revision after which events follow; `after` None: from now on. Raises `Problem` if the next events have been dropped,
-    or if the event log has not reached this number."""
+    """Return the revision after which a watch starts: `after`, or the newest revision if None.
+
+    Raises:
+        Problem: The following events were dropped, or `after` is in the future.
+    """
     if after is None:
         return event_log.last_revision
     if after > event_log.last_revision:
@@ -30,13 +30,13 @@ def begin_after(event_log: EventLog, after: int | None) -> int:
 
 
 def dropped(first_revision: int) -> Problem:
-    """Records that the reader has not received have been dropped."""
-    detail = f"the oldest event that is kept is {first_revision}: read the locks anew, and watch from now on"
+    """Build the error for a watch whose next events were dropped from the event log."""
+    detail = f"events before revision {first_revision} were dropped; read the locks again and start a new watch"
     return Problem(Code.NO_LONGER_KEPT, detail, first_revision=first_revision)
 
 
 def events_under(prefixes: tuple[str, ...], records: Iterable[Record]) -> list[RecordView]:
-    """What happened to keys that begin with one of the prefixes; each event names only those."""
+    """Return the events that concern keys under `prefixes`, listing only those keys."""
     events = []
     for record in records:
         keys = [key for key in record.keys if key.startswith(prefixes)]

@@ -1,7 +1,6 @@
-"""What a port of a node that is not for HTTP answers to HTTP: where the caller should ask.
+"""The error response to an HTTP request that arrives on a node's Raft or Redis port.
 
-Rule: an answer like any other refusal, so that every client shows its sentence at once, instead of trying again until its time
-is over.
+It is a regular problem response, so that clients show it immediately instead of retrying until they time out.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 
 _METHODS: Final = frozenset({b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC"})
-"""The first four bytes of a request."""
+"""The first four bytes of each HTTP request method."""
 
 
 def looks_like_http(head: bytes) -> bool:
-    """Whether a connection begins as one of HTTP does."""
+    """Return whether the first bytes of a connection are the start of an HTTP request."""
     return head[:4] in _METHODS
 
 
 def refusal(purpose: str) -> bytes:
-    """The whole answer. `purpose`: whom the port is for."""
-    detail = f"this port is for {purpose}; callers use the one that `http` names in cluster.yml (7601 if nothing else was chosen)"
+    """Build the raw HTTP 400 response that says the port is for `purpose` and points to the HTTP port."""
+    detail = f"this port is for {purpose}; send HTTP requests to the `http` address in cluster.yml (default port 7601)"
     body = msgspec.json.encode(Problem(Code.BAD_REQUEST, detail).body())
     return (
         b"HTTP/1.1 400 Bad Request\r\nContent-Type: %b\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%b"

@@ -1,1 +1,1 @@
-"""Files, variables and text as people write and save them, for client and coordinator."""
+"""Tolerant reading of hand-written files, environment variables and text, for client and server."""

@@ -1,6 +1,6 @@
-"""Reads until when a certificate is valid, so that an operator can watch it.
+"""Extraction of the expiry date from X.509 certificates, for monitoring.
 
-Rule: only the dates are read, from the DER (RFC 5280, 4.1). The TLS library decides whether to trust the certificate.
+Invariant: only the dates are read, from the DER (RFC 5280, 4.1). The TLS library decides whether to trust the certificate.
 """
 
 from __future__ import annotations
@@ -18,12 +18,17 @@ _SEQUENCE, _UTC_TIME, _GENERALIZED_TIME, _VERSION = 0x30, 0x17, 0x18, 0xA0
 
 
 def not_after_ms(path: Path) -> int:
-    """Unix milliseconds at which the first of the certificates in a PEM file to end does so. Raises ValueError, OSError."""
+    """Return the earliest expiry among the certificates in a PEM file, in Unix milliseconds.
+
+    Raises:
+        ValueError: The file has no certificate or a malformed one.
+        OSError: The file cannot be read.
+    """
     with path.open("rb") as file:
         text = file.read(PEM_BYTES_MAX).decode("ascii", "replace")
     ends = [_not_after(ssl.PEM_cert_to_DER_cert(pem)) for pem in _certificates(text)]
     if not ends:
-        raise ValueError("it holds no certificate in PEM form")
+        raise ValueError("the file holds no certificate in PEM form")
     return int(min(ends).timestamp() * 1000)
 
 
@@ -33,7 +38,10 @@ def _certificates(text: str) -> list[str]:
 
 
 def _not_after(der: bytes) -> datetime:
-    """Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter."""
+    """Return the `notAfter` date of a DER certificate.
+
+    Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter.
+    """
     certificate = _expect(der, _SEQUENCE)[0]
     fields = _expect(certificate, _SEQUENCE)[0]
     tag, _, rest = _element(fields)
@@ -49,25 +57,25 @@ def _not_after(der: bytes) -> datetime:
         # Two digits of the year: 50 to 99 are of the last century.
         text = ("19" if text >= "5" else "20") + text
     elif tag != _GENERALIZED_TIME:
-        raise ValueError("its date is none")
+        raise ValueError("the certificate has an invalid expiry date")
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
 
 
 def _expect(data: bytes, tag: int) -> tuple[bytes, bytes]:
     found, value, rest = _element(data)
     if found != tag:
-        raise ValueError("it is not a certificate")
+        raise ValueError("the PEM block is not a certificate")
     return value, rest
 
 
 def _element(data: bytes) -> tuple[int, bytes, bytes]:
-    """Tag, value, and what follows. Raises ValueError."""
+    """Split DER data into the first element's tag, its value and the remainder, or raise `ValueError`."""
     if len(data) < 2:
-        raise ValueError("it is cut short")
+        raise ValueError("the certificate is truncated")
     length, begin = data[1], 2
     if length >= 0x80:
         begin += length & 0x7F
         length = int.from_bytes(data[2:begin], "big")
     if len(data) < begin + length:
-        raise ValueError("it is cut short")
+        raise ValueError("the certificate is truncated")
     return data[0], data[begin : begin + length], data[begin + length :]

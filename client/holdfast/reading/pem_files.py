@@ -1,7 +1,7 @@
-"""PEM files, as people and their tools write them, for certificates and keys of clients and nodes.
+"""Loading of TLS certificates and keys from PEM files, with actionable error messages.
 
-Rule: only the PEM blocks count, as for OpenSSL; the text above them may be in any encoding. An error names the cause and what to
-do, and never shows a key. Trust and validity are decided elsewhere.
+Invariant: only the PEM blocks count, as for OpenSSL; the text above them may be in any encoding. An error names the cause and
+what to do, and never shows a key. Trust and validity are decided elsewhere.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from typing import Final
 from holdfast.reading import small_files, text_encoding
 
 PEM_BYTES_MAX: Final = 1 << 20
-"""A certificate with its chain is a few kilobytes; a larger file is some other file."""
+"""The maximum size of a PEM file. A real certificate chain takes only a few kilobytes."""
 
 CHAIN_MAX: Final = 16
-"""Certificates of one file that are tried for the key: a chain has two to four."""
+"""The maximum number of certificates in a file to match against a key. A typical chain has two to four."""
 
 _BLOCK: Final = re.compile(
     rb"-----BEGIN (?P<kind>[A-Z0-9 ]+)-----.*?-----END (?P=kind)-----", re.DOTALL
 )
 _BINARY: Final = (b"\x30\x80", b"\x30\x81", b"\x30\x82", b"\x30\x83")
-"""How DER begins: a sequence with a length."""
+"""The leading bytes that identify a binary DER file."""
 
 
 class PemError(ValueError):
-    """A file cannot be used. `detail` continues the sentence after its name: why, and what to do."""
+    """A certificate or key file is unusable. `detail` gives the cause and remedy, as a phrase to follow the file name."""
 
     def __init__(self, file: Path, detail: str) -> None:
         super().__init__(f"{str(file)!r} {detail}")
@@ -37,7 +37,7 @@ class PemError(ValueError):
 
 
 def blocks(path: Path) -> str:
-    """The blocks of a PEM file, without the text around them. Raises `PemError`."""
+    """Read the PEM blocks of a file without the surrounding text, or raise `PemError`."""
     try:
         data = small_files.read_bytes(path, PEM_BYTES_MAX)
     except text_encoding.NotText:
@@ -45,7 +45,7 @@ def blocks(path: Path) -> str:
     except (OSError, ValueError) as error:
         raise PemError(path, f"cannot be read: {reason_of(error)}") from None
     if text_encoding.marked_encoding(data) == "utf-16" or text_encoding.looks_like_utf16(data):
-        raise PemError(path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a mark")
+        raise PemError(path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark")
     if data.startswith(_BINARY):
         detail = (
             "is not a PEM file: it is binary (DER or PKCS #12); convert it with "
@@ -60,11 +60,11 @@ def blocks(path: Path) -> str:
     try:
         return b"\n".join(found).decode("ascii") + "\n"
     except UnicodeDecodeError:
-        raise PemError(path, "is not a PEM file: a block has characters that none has") from None
+        raise PemError(path, "is not a PEM file: a block has non-ASCII characters") from None
 
 
 def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """Let `context` show the certificate. Raises `PemError`."""
+    """Load a certificate chain and its private key into a TLS context, or raise `PemError`."""
     try:
         context.load_cert_chain(certificate, key, password=lambda: b"")
     except ssl.SSLError as error:
@@ -78,24 +78,23 @@ def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 def _mismatch(certificate: Path, key: Path) -> PemError:
     place = _place_of_leaf(certificate, key)
     if place is None:
-        detail = f"is not the key of {str(certificate)!r}; give the pair that was made together"
+        detail = f"is not the key of {str(certificate)!r}; give the matching private key"
         return PemError(key, detail)
     detail = (
-        f"has the certificate of {str(key)!r} at place {place}; write it leaf first: this one, then the one that signed it, "
-        "and so on"
+        f"has the certificate of {str(key)!r} at position {place}; order the chain leaf first, with each certificate " "followed by its issuer"
     )
     return PemError(certificate, detail)
 
 
 def reason_of(error: Exception) -> str:
-    """An error of OpenSSL or of the system, in words."""
+    """Return a short, readable description of an OpenSSL or operating system error."""
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error.args[-1])).replace("_", " ").lower()
     return (error.strerror if isinstance(error, OSError) else None) or str(error)
 
 
 def _place_of_leaf(certificate: Path, key: Path) -> int | None:
-    """Which certificate of the file, from 1, the key belongs to."""
+    """Return the 1-based position of the certificate that matches a private key, or None."""
     chain = [match[0] for match in _BLOCK.finditer(certificate.read_bytes())]
     for number, block in enumerate(chain[:CHAIN_MAX], 1):
         # OpenSSL takes a certificate and its key from files only. This one holds nothing secret.

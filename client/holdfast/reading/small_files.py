@@ -1,7 +1,7 @@
-"""Reads small text files and variables that people write, secrets among them, in one way for client and coordinator.
+"""Reading of settings and secrets from small text files and environment variables.
 
-Rule: invisible characters at either end (a byte-order mark, a space, a line end) are not part of a value. An empty variable
-beside its `_FILE` counts as not set. No error shows a value. `text_encoding` decodes the text.
+Invariant: invisible characters at either end (a byte-order mark, a space, a line end) are not part of a value. An empty
+variable beside its `_FILE` counts as not set. No error shows a value. `text_encoding` decodes the text.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ _VARIABLE: Final = re.compile(r"\$(?:[A-Z_]+|\{[A-Za-z_]+\})")
 
 @contextmanager
 def lines_of(path: Path) -> Iterator[io.TextIOWrapper]:
-    """The lines of a file of any length, without its mark, whatever ends them. Bytes that are no text stay as surrogates. Raises
-    `NotText` and OSError."""
+    """Open a text file in the encoding of its byte-order mark, or UTF-8, with universal newlines.
+
+    Undecodable bytes become surrogates. Opening may raise `NotText` or `OSError`.
+    """
     with path.open("rb") as file:
         encoding = encoding_of(file.read(HEAD_BYTES))
     with path.open(encoding=encoding, errors="surrogateescape") as lines:
@@ -38,8 +40,10 @@ def lines_of(path: Path) -> Iterator[io.TextIOWrapper]:
 
 
 def secret_value(data: bytes) -> bytes:
-    """A secret as its owner sees it. Random bytes, which are no text, are taken as they are but for line ends behind them. Raises
-    `NotText`."""
+    """Strip the byte-order mark and surrounding whitespace from a secret.
+
+    A binary secret loses only trailing newlines. UTF-16 without a byte-order mark raises `NotText`.
+    """
     try:
         text = spelling.trimmed(decoded(data))
     except NotText:
@@ -52,34 +56,39 @@ def secret_value(data: bytes) -> bytes:
 
 
 def read_bytes(path: Path, bytes_max: int) -> bytes:
-    """A file, whole. Raises `NotText` if it is longer, and OSError or ValueError (no path at all) if it cannot be read."""
+    """Read a whole file of at most `bytes_max` bytes.
+
+    Raises:
+        NotText: The file is larger.
+        OSError: The file cannot be read.
+        ValueError: The path is invalid.
+    """
     with path.open("rb") as file:
         data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise NotText(f"has more than {bytes_max} bytes: this is some other file")
+        raise NotText(f"has more than {bytes_max} bytes; check that this is the right file")
     return data
 
 
 def variable(environ: Mapping[str, str], name: str) -> str | None:
-    """What a variable says. None: it is not set, or empty, as `NAME=` in an env file and an unset `${NAME}` of Compose leave it."""
+    """Return an environment variable, or None if it is unset or empty (as env files and Compose leave it)."""
     return environ.get(name) or None
 
 
 def one_of(value: str | None, file: str | None) -> tuple[str | None, str | None]:
-    """A value and the name of a file that holds it, as two variables say them: an empty one beside the other is not set. Raises
-    ValueError: both are."""
+    """Choose between a setting's direct value and its `_FILE` variant, raising `ValueError` if both are non-empty."""
     if value and file:
-        raise ValueError("both are given; give one")
+        raise ValueError("both a value and a file are given; give one")
     return (None, file) if file else (value, None)
 
 
 def variable_bytes(value: str) -> bytes:
-    """The bytes of a variable, whatever its encoding: Python keeps those that are not UTF-8 as surrogates."""
+    """Return the original bytes of an environment variable, even if they are not UTF-8."""
     return value.encode("utf-8", "surrogateescape")
 
 
 def path_of(written: str, below: Path | None = None) -> Path:
-    """The file or folder that a person names: `~` is the home folder, a relative one is below `below`. Raises ValueError."""
+    """Expand `~` in a user-supplied path and resolve a relative path against `below`, or raise `ValueError`."""
     try:
         path = Path(written).expanduser()
     except RuntimeError:

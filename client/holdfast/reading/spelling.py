@@ -1,7 +1,7 @@
-"""How a text looks to a person: invisible characters, and one spelling for texts that look the same.
+"""Detection of invisible characters, and normalization of text that looks identical.
 
-Rule: pure. The set of characters is written out here and does not depend on the Unicode tables of the running Python, so nodes of
-two versions decide alike.
+Invariant: pure. The set of characters is written out here and does not depend on the Unicode tables of the running Python, so
+nodes of two versions decide alike.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import unicodedata
 from typing import Final
 
 SPACES: Final = "\u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
-"""Characters that look like a space and are none, for a regular expression."""
+"""The regular expression character ranges of non-ASCII spaces."""
 
 _SHOWS_NOTHING: Final = (
     "\u0000-\u001f\u007f-\u009f"  # control characters
@@ -22,9 +22,9 @@ _SHOWS_NOTHING: Final = (
 
 _HIDDEN: Final = re.compile(
     f"[{SPACES}{_SHOWS_NOTHING}]"
-    # Joiners belong into the words of some scripts and into emoji; beside a Latin letter they show nothing.
+    # Joiners are valid in some scripts and in emoji, but invisible next to a Latin letter.
     "|(?<![\u0600-\U0010ffff])[\u200c\u200d]|[\u200c\u200d](?![\u0600-\U0010ffff])"
-    # The same of what chooses between a symbol and its picture.
+    # Variation selectors are likewise valid only after a symbol.
     "|(?<![\u00a9\u00ae\u2000-\U0010ffff])[\ufe00-\ufe0f](?!\u20e3)"
 )
 _SPACE: Final = re.compile(f"[{SPACES}]")
@@ -34,14 +34,14 @@ _CONTROL_NAMES: Final = {"\t": "a tab", "\n": "a line end", "\r": "a line end", 
 
 
 def hidden(text: str) -> re.Match[str] | None:
-    """The first character that a reader does not see, or takes for a space; `described` names it."""
+    """Find the first invisible character or non-ASCII space in a text."""
     if text.isascii() and text.isprintable():
         return None
     return _HIDDEN.search(text)
 
 
 def described(character: str) -> str:
-    """A character in words: `a no-break space (U+00A0)`."""
+    """Describe a character in words, such as `a no-break space (U+00A0)`."""
     known = _CONTROL_NAMES.get(character)
     if known is not None:
         return known
@@ -51,13 +51,12 @@ def described(character: str) -> str:
 
 
 def trimmed(text: str) -> str:
-    """Without spaces, line ends and unseen characters around it."""
+    """Strip leading and trailing whitespace and invisible characters."""
     return _AROUND.sub("", text)
 
 
 def as_seen(text: str) -> str:
-    """One spelling for what looks the same: composed (NFC), ordinary spaces, and nothing around it. An unseen character inside
-    stays: `hidden` finds it."""
+    """Normalize text to NFC with ASCII spaces, and strip its ends. Invisible characters inside it are kept."""
     if text.isascii():
         return text if text.isprintable() and text == text.strip(" ") else trimmed(text)
     return trimmed(_SPACE.sub(" ", unicodedata.normalize("NFC", text)))

@@ -1,6 +1,7 @@
-"""Converts bytes to text. The encoding is the one that the bytes themselves mark, and otherwise UTF-8.
+"""Decoding of text files by their byte-order mark, defaulting to UTF-8.
 
-Rule: pure, and nothing is guessed. Bytes that cannot be read in this way raise `NotText`, which names the cause and what to do.
+Invariant: pure, and nothing is guessed. Bytes that cannot be read in this way raise `NotText`, which names the cause and what
+to do.
 """
 
 from __future__ import annotations
@@ -17,23 +18,22 @@ _MARKS: Final = (
 )
 
 HEAD_BYTES: Final = 64
-"""So many tell the encoding of a file."""
+"""The number of leading bytes examined to detect a file's encoding."""
 
 SAVE_AS_UTF8: Final = "save it as UTF-8"
 
 
 class NotText(ValueError):
-    """The bytes cannot be read without guessing. `str()` continues the sentence after the file's name: what it is, and what to
-    do."""
+    """A file cannot be decoded as text. The message gives the cause and remedy, as a phrase to follow the file name."""
 
 
 def marked_encoding(data: bytes) -> str | None:
-    """The codec that a byte-order mark at the beginning names. None: there is no mark."""
+    """Return the codec named by a leading byte-order mark, or None if there is none."""
     return next((codec for mark, codec, _ in _MARKS if data.startswith(mark)), None)
 
 
 def decoded(data: bytes) -> str:
-    """The text of a whole file, without its mark. Raises `NotText`."""
+    """Decode the contents of a file, dropping any byte-order mark, or raise `NotText`."""
     for mark, codec, name in _MARKS:
         if data.startswith(mark):
             try:
@@ -52,13 +52,13 @@ def decoded(data: bytes) -> str:
 
 
 def encoding_of(head: bytes) -> str:
-    """The codec of a file that begins so. Raises `NotText`."""
+    """Return the codec for a file that starts with `head`, or raise `NotText`."""
     if looks_like_utf16(head):
         raise NotText(f"is UTF-16 without a byte-order mark; {SAVE_AS_UTF8}")
     return marked_encoding(head) or "utf-8"
 
 
 def looks_like_utf16(data: bytes) -> bool:
-    """Western text in UTF-16 has a zero as every second byte; nothing else that people write has."""
+    """Return whether every second byte is zero, as in Western UTF-16 text without a byte-order mark."""
     head = data[:HEAD_BYTES]
     return len(head) >= 4 and (not any(head[1::2]) or not any(head[::2])) and any(head)

@@ -1,1 +1,1 @@
-"""What calls of the client return: plain frozen values."""
+"""The immutable values that client calls return."""

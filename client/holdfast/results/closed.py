@@ -1,6 +1,6 @@
-"""Why a free key is not granted, what its last holder left behind, and who waits for whom: plain frozen values.
+"""Result types for closed keys, checkpoints, force-releases and deadlocks.
 
-Rule: parsing only, tolerant of fields that a newer node adds. Durations are seconds.
+The parsers ignore unknown fields from newer nodes. Durations are in seconds.
 """
 
 from __future__ import annotations
@@ -16,9 +16,16 @@ ClosedBy: TypeAlias = Literal["delay", "in_doubt", "done"]
 
 @dataclass(frozen=True, slots=True)
 class Closure:
-    """A free key that is not granted. `by`: `delay` (for a while after an unclean end), `in_doubt` (until an operator resolves
-    it), `done` (its work is completed, with `result`). `token`, `ended`: of the hold that closed it. `remaining`: None until it
-    is resolved."""
+    """A key that is not held but cannot be acquired.
+
+    Attributes:
+        key: The closed key.
+        by: `delay` (temporarily, after an unclean end), `in_doubt` (until resolved) or `done` (its work is completed).
+        token: The token of the hold that closed the key.
+        ended: How that hold ended: `released`, `completed`, `expired` or `forced`.
+        remaining: Seconds until the key reopens, or None if it stays closed until resolved.
+        result: The stored result of a done key.
+    """
 
     key: str
     by: str
@@ -29,13 +36,19 @@ class Closure:
 
     @property
     def failed(self) -> bool:
-        """Return whether a failed hold closed the key. A clean release never closes one."""
+        """Whether the key was closed by a hold that was released after an error."""
         return self.ended == "released"
 
 
 @dataclass(frozen=True, slots=True)
 class ClosedPage:
-    """A piece of the list of closed keys. `next`: pass it as `after`; None: this was the last."""
+    """One page of closed keys.
+
+    Attributes:
+        closed: The closed keys, sorted by key.
+        next: The `after` argument for the next page, or None on the last page.
+        raw: The decoded response body.
+    """
 
     closed: tuple[Closure, ...]
     next: str | None
@@ -44,7 +57,12 @@ class ClosedPage:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """What a holder noted about its work, and with which token."""
+    """The progress that a lock holder has stored.
+
+    Attributes:
+        token: The token of the hold that stored the checkpoint.
+        value: The stored text.
+    """
 
     token: int
     value: str
@@ -52,8 +70,12 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class Forced:
-    """What an operator ended. `floor`: a fresh token, above all of `tokens` and below every grant to come: what the resource
-    must know."""
+    """The result of a force-release.
+
+    Attributes:
+        tokens: The tokens of the holds that were ended.
+        floor: A fencing token above `tokens` and below all future grants. Give it to the resource to fence out the old holders.
+    """
 
     tokens: tuple[int, ...]
     floor: int
@@ -61,7 +83,15 @@ class Forced:
 
 @dataclass(frozen=True, slots=True)
 class Blocked:
-    """One step of a circle: this task waits for `key`, which the next one holds under `token` (None: waits for, ahead of it)."""
+    """One waiting task in a deadlock cycle.
+
+    Attributes:
+        session_ref: The public identifier of the task's session.
+        context: The name of the task or thread.
+        owner: The owner name that the client gave.
+        key: The key that the task waits for.
+        token: The token with which the next task in the cycle holds `key`, or None if that task is queued ahead.
+    """
 
     session_ref: str | None
     context: str | None
@@ -71,7 +101,7 @@ class Blocked:
 
 
 def closure_of(raw: object) -> Closure | None:
-    """`closed` of a lock or of a refusal."""
+    """Parse the `closed` field of a lock or error response."""
     if not isinstance(raw, Mapping):
         return None
     remaining_ms = raw.get("remaining_ms")
@@ -86,20 +116,20 @@ def closure_of(raw: object) -> Closure | None:
 
 
 def closed_page_of(raw: Mapping[str, Any]) -> ClosedPage:
-    """The answer of a list of closed keys."""
+    """Parse the response to a listing of closed keys."""
     found = (closure_of(each) for each in raw.get("closed") or ())
     return ClosedPage(tuple(each for each in found if each is not None), raw.get("next"), raw)
 
 
 def checkpoint_of(raw: object) -> Checkpoint | None:
-    """One `{"token", "value"}` or null."""
+    """Parse a checkpoint from a response, returning None if there is none."""
     if raw is None or not isinstance(raw, Mapping) or "value" not in raw:
         return None
     return Checkpoint(token=int(raw["token"]), value=str(raw["value"]))
 
 
 def checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoint | None]:
-    """`checkpoint` of an acquire: that of the one key, or a mapping for several."""
+    """Parse the `checkpoint` field of an acquire response into a mapping by key."""
     if len(keys) == 1:
         return {keys[0]: checkpoint_of(raw)}
     found = raw if isinstance(raw, Mapping) else {}
@@ -107,7 +137,7 @@ def checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoi
 
 
 def fences_of(keys: tuple[str, ...], raw: object) -> dict[str, int]:
-    """`fence` of an acquire, for each key; empty if it has none."""
+    """Parse the `fence` field of an acquire response into a mapping by key, which is empty for a semaphore."""
     if type(raw) is int:
         return dict.fromkeys(keys, raw)
     if isinstance(raw, Mapping):
@@ -116,7 +146,7 @@ def fences_of(keys: tuple[str, ...], raw: object) -> dict[str, int]:
 
 
 def cycle_of(raw: object) -> tuple[Blocked, ...]:
-    """`cycle` of a refusal."""
+    """Parse the `cycle` field of a deadlock error response."""
     return tuple(
         Blocked(
             session_ref=each.get("session_ref"),
@@ -131,5 +161,5 @@ def cycle_of(raw: object) -> tuple[Blocked, ...]:
 
 def _integer(raw: object) -> int:
     if isinstance(raw, bool) or not isinstance(raw, int):
-        raise TypeError(f"a fence is an integer, not {raw!r}")
+        raise TypeError(f"the fencing token in the response must be an integer, not {raw!r}")
     return raw

@@ -1,7 +1,4 @@
-"""The state of a key explained: its holders, its waiters with what each waits for, and how long its grants have taken.
-
-Rule: parsing only. Durations are seconds.
-"""
+"""Result types of `explain`: what blocks each waiter of a key, and recent wait and hold times."""
 
 from __future__ import annotations
 
@@ -16,7 +13,15 @@ from holdfast.wire import MS_PER_SECOND
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """A hold that has to end before a waiter is granted, and the key on which it stands in the way."""
+    """A hold that blocks a waiter.
+
+    Attributes:
+        key: The key on which the hold and the waiter conflict.
+        token: The token of the hold.
+        session_ref: The public identifier of the holder's session.
+        owner: The owner name that the holder gave.
+        context: The name of the holding task or thread.
+    """
 
     key: str
     token: int
@@ -27,7 +32,12 @@ class Blocker:
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """The median (the lower one) and the longest."""
+    """A summary of wait or hold times.
+
+    Attributes:
+        median: The lower median, in seconds.
+        longest: The maximum, in seconds.
+    """
 
     median: float
     longest: float
@@ -35,9 +45,18 @@ class Durations:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """`waits_for`: each waiter of `lock`, in its order, with the holds that are in its way, through the queue. `grants`: the
-    grants of the key in the event log (since revision `since`), with how long they `waited` and were `held`; None: there are
-    none."""
+    """A diagnosis of why requests wait for a key.
+
+    Attributes:
+        lock: The current state of the key.
+        waits_for: Each waiter, in queue order, with the holds that block it.
+        grants: The number of grants of the key since revision `since`.
+        waited: How long those grants waited, or None without samples.
+        held: How long the ended holds lasted, or None without samples.
+        since: The first event log revision that the statistics cover.
+        raw: The decoded response body.
+        late_writes: Recently reported writes with a stale fencing token.
+    """
 
     lock: LockInfo
     waits_for: tuple[tuple[Waiter, tuple[Blocker, ...]], ...]
@@ -50,7 +69,7 @@ class Explanation:
 
 
 def explanation_of(raw: Mapping[str, Any]) -> Explanation:
-    """The answer of explain."""
+    """Parse the response to an explain request."""
     waiters = raw.get("waiters") or ()
     blockers = [
         tuple(_blocker(each) for each in waiter.get("waits_for") or ()) for waiter in waiters

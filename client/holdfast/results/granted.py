@@ -1,7 +1,6 @@
-"""The fields of a `Grant` that come from the response of the cluster.
+"""Parsing of the HTTP response to a successful acquire.
 
-Rule: parsing only, of the body of a plain call. `connection/pending_call.py` reads the entry of a stream. Raises `KeyError`, `TypeError`
-and `ValueError` for anything else.
+`connection/pending_call.py` parses the stream's form. Malformed input raises `KeyError`, `TypeError` or `ValueError`.
 """
 
 from __future__ import annotations
@@ -16,8 +15,10 @@ if TYPE_CHECKING:
 
 
 class Granted(NamedTuple):
-    """`sent_at`: when the request left. `remaining`: seconds from then on for which the session is good. The others are those of
-    `Grant`."""
+    """The parsed response to a successful acquire, from which a `Grant` is built.
+
+    The lease is valid for `remaining` seconds from `sent_at`, the time at which the request was sent.
+    """
 
     sent_at: float
     remaining: float
@@ -33,7 +34,7 @@ class Granted(NamedTuple):
 
 
 def granted_by_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
-    """Of a plain call."""
+    """Parse the body of a successful acquire whose request was sent at `sent_at`."""
     keys = tuple([str(each) for each in body["keys"]])
     return Granted(
         sent_at,

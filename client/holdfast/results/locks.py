@@ -1,7 +1,6 @@
-"""Locks and nodes as the cluster reports them: plain frozen values.
+"""Result types for the state of locks and of the cluster.
 
-Rule: parsing only, and tolerant: a field that a newer node adds is kept in `raw`. Durations are seconds here (milliseconds on the
-wire). This module knows neither HTTP nor sessions.
+Unknown fields from newer nodes are kept in `raw`. Durations are in seconds; the wire uses milliseconds.
 """
 
 from __future__ import annotations
@@ -23,9 +22,15 @@ MS_PER_SECOND = wire.MS_PER_SECOND
 
 @value
 class Previous:
-    """The last hold of a key before this one. `ended`: `released` or `completed`, or `expired` / `forced`, in which case the work
-    of that holder may be half done. `floor`: the token that a forced end took, which the resource ought to know. `resolved`: an
-    operator has looked into an unclean end. `failed`: it was `released` after an error, so its work may be half done too."""
+    """The previous hold of a key, and how it ended.
+
+    Attributes:
+        token: The token of that hold.
+        ended: `released`, `completed`, `expired` or `forced`. After the last two, the work may be half done.
+        floor: The fencing token issued by a force-release, which the resource should be given.
+        resolved: Whether an operator has checked an unclean end.
+        failed: Whether the hold was released after an error, so that its work may be half done.
+    """
 
     token: int
     ended: str
@@ -36,8 +41,18 @@ class Previous:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A hold, as others may see it. `session_ref` names the session without revealing its id, `context` the task in it. `limit`:
-    of a semaphore."""
+    """A current holder of a lock.
+
+    Attributes:
+        token: The token of the hold.
+        session_ref: A public identifier of the session that does not reveal its secret id.
+        owner: The owner name that the client gave.
+        mode: `exclusive` or `shared`.
+        remaining: Seconds left of the lease.
+        limit: The number of permits, for a semaphore.
+        context: The name of the holding task or thread.
+        held: Seconds since the grant.
+    """
 
     token: int
     session_ref: str | None
@@ -51,7 +66,18 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """A waiter of a key, in the order of the queue."""
+    """A request that is queued for a lock.
+
+    Attributes:
+        session_ref: The public identifier of the waiting session.
+        owner: The owner name that the client gave.
+        keys: All keys of the request.
+        mode: `exclusive` or `shared`.
+        remaining_wait: Seconds until the request times out.
+        limit: The number of permits, for a semaphore.
+        context: The name of the waiting task or thread.
+        waited: Seconds since the request was queued.
+    """
 
     session_ref: str | None
     owner: str | None
@@ -65,9 +91,18 @@ class Waiter:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """One key: who holds it and who waits. Both empty and `closed` None: the key is free. `waiters` may be only the head of a long
-    queue; `queue_length` counts all of it. `closed`: nobody holds it, and nobody gets it. `checkpoint`: what a holder noted.
-    `previous`: the last hold that ended."""
+    """The state of one key, which is free if it has no holders, waiters or closure.
+
+    Attributes:
+        key: The key.
+        holders: The current holders.
+        waiters: The waiting requests in queue order, truncated if the queue is long.
+        queue_length: The total number of waiting requests.
+        raw: The decoded response body.
+        closed: Why the key cannot be acquired although it is not held, or None.
+        checkpoint: The progress that a holder has stored, or None.
+        previous: The last hold that ended, if retained.
+    """
 
     key: str
     holders: tuple[Holder, ...]
@@ -81,7 +116,13 @@ class LockInfo:
 
 @dataclass(frozen=True, slots=True)
 class LockPage:
-    """A piece of the list of locks. `next`: pass it as `after` for the following piece; None: this was the last."""
+    """One page of a lock listing.
+
+    Attributes:
+        locks: The locks, sorted by key.
+        next: The `after` argument for the next page, or None on the last page.
+        raw: The decoded response body.
+    """
 
     locks: tuple[LockInfo, ...]
     next: str | None
@@ -90,7 +131,15 @@ class LockPage:
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One node of the cluster as the answering node sees it."""
+    """One cluster member as the responding node sees it.
+
+    Attributes:
+        name: The name of the node.
+        http: Its URL for clients.
+        raft: Its address for other nodes.
+        state: Its state, such as `leader` or `follower`.
+        match_index: The highest log index known to be replicated to it, or None if unknown.
+    """
 
     name: str
     http: str | None
@@ -101,7 +150,18 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """The cluster as one node (`node`) sees it. `leader` None: that node knows no leader at this moment."""
+    """The cluster status as one node sees it.
+
+    Attributes:
+        node: The name of the responding node.
+        leader: The name of the leader, or None if the node knows none.
+        term: The current Raft term.
+        nodes: The members of the cluster.
+        commit_index: The highest log index known to be committed.
+        applied_index: The highest log index that the node has applied.
+        cluster_time: The replicated clock that measures leases, in seconds.
+        raw: The decoded response body.
+    """
 
     node: str
     leader: str | None
@@ -114,7 +174,7 @@ class ClusterInfo:
 
 
 def previous_of(raw: object) -> Previous | None:
-    """One `{"token", "ended"}` or null."""
+    """Parse the record of a previous hold, returning None if there is none."""
     if not isinstance(raw, dict):
         return None
     return Previous(
@@ -127,7 +187,7 @@ def previous_of(raw: object) -> Previous | None:
 
 
 def previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | None]:
-    """`previous` of an acquire: one value for one key; a list in the order of the keys, or a mapping, for several."""
+    """Parse the `previous` field of an acquire response (one record, a list or a mapping) into a mapping by key."""
     if isinstance(raw, list):
         return {key: previous_of(each) for key, each in zip(keys, raw, strict=False)}
     if isinstance(raw, dict) and not isinstance(raw.get("token"), int):
@@ -136,7 +196,7 @@ def previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | 
 
 
 def holders_of(raw: object) -> tuple[Holder, ...]:
-    """`holders` of a lock or of a refusal."""
+    """Parse the `holders` field of a lock or error response."""
     return tuple(
         Holder(
             token=int(each["token"]),
@@ -153,7 +213,7 @@ def holders_of(raw: object) -> tuple[Holder, ...]:
 
 
 def waiters_of(raw: object) -> tuple[Waiter, ...]:
-    """`waiters` of a lock."""
+    """Parse the `waiters` field of a lock response."""
     return tuple(
         Waiter(
             session_ref=each.get("session_ref"),
@@ -170,7 +230,7 @@ def waiters_of(raw: object) -> tuple[Waiter, ...]:
 
 
 def lock_of(raw: Mapping[str, Any]) -> LockInfo:
-    """The answer of a read of one key."""
+    """Parse the response to a read of one key."""
     waiters = waiters_of(raw.get("waiters"))
     return LockInfo(
         key=str(raw["key"]),
@@ -185,7 +245,7 @@ def lock_of(raw: Mapping[str, Any]) -> LockInfo:
 
 
 def page_of(raw: Mapping[str, Any]) -> LockPage:
-    """The answer of a list of locks."""
+    """Parse the response to a lock listing."""
     return LockPage(
         locks=tuple(lock_of(each) for each in _dicts(raw.get("locks"))),
         next=raw.get("next"),
@@ -194,7 +254,7 @@ def page_of(raw: Mapping[str, Any]) -> LockPage:
 
 
 def cluster_of(raw: Mapping[str, Any]) -> ClusterInfo:
-    """The answer of `GET /v1/cluster`."""
+    """Parse the cluster status response of `GET /v1/cluster`."""
     nodes = tuple(
         NodeInfo(
             name=str(each["name"]),

@@ -1,7 +1,6 @@
-"""The event log of the cluster: records of holds, the history of a key, the events of a watch.
+"""Result types for lock events, as returned by history and watch calls.
 
-Rule: parsing only, tolerant of fields that a newer node adds. Durations are seconds. `at` is the leader's wall clock, for people
-to read; `revision` gives the order.
+The parsers ignore unknown fields from newer nodes. Durations are in seconds.
 """
 
 from __future__ import annotations
@@ -16,8 +15,26 @@ from holdfast.wire import CONTEXT_DONE, MS_PER_SECOND, REASON_FAILED
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One thing that happened to `keys`. `kind`: `granted`, `ended` (`ended` says how), `resolved` (an operator opened what was
-    closed under this token), `forgotten` (a result is remembered no longer). What does not apply is None."""
+    """One lock event. Attributes that do not apply to its kind are None.
+
+    Attributes:
+        revision: The position in the event log, which defines the order of events.
+        kind: `granted`, `ended`, `resolved` (by an operator) or `forgotten` (a stored result expired).
+        cluster_time: The replicated clock at the event, in seconds.
+        at: The leader's wall clock at the event, for display only.
+        token: The token of the hold concerned.
+        keys: The keys concerned.
+        owner: The owner name that the holder gave.
+        context: The name of the holding task or thread.
+        mode: `exclusive` or `shared`.
+        limit: The number of permits, for a semaphore.
+        waited: Seconds that the request waited for its grant.
+        held: Seconds that the hold lasted.
+        ended: How the hold ended: `released`, `completed`, `expired` or `forced`.
+        operator: The operator who forced or resolved the hold.
+        reason: The reason that the operator gave.
+        raw: The decoded event.
+    """
 
     revision: int
     kind: str
@@ -38,19 +55,27 @@ class Record:
 
     @property
     def failed(self) -> bool:
-        """Return whether this is the end of a hold that was released after an error."""
+        """Whether this event ends a hold that was released after an error."""
         return (self.kind, self.ended, self.reason) == ("ended", "released", REASON_FAILED)
 
     @property
     def marked_done(self) -> bool:
-        """Return whether an operator resolved the key as done, rather than reopening it."""
+        """Whether an operator resolved the key as done, rather than reopening it."""
         return self.kind == "resolved" and self.context == CONTEXT_DONE
 
 
 @dataclass(frozen=True, slots=True)
 class LateWrite:
-    """A resource has refused a write to `key` with `fence`, because it had seen `highest`. `at`: when the node that answered
-    was told. Nodes keep the latest reports in memory, and not in the event log."""
+    """A reported write that a resource rejected because of a stale fencing token.
+
+    Nodes keep recent reports in memory, outside the event log.
+
+    Attributes:
+        key: The key that guarded the write.
+        fence: The stale token of the write.
+        highest: The highest token that the resource had seen.
+        at: When the responding node received the report.
+    """
 
     key: str
     fence: int
@@ -60,16 +85,28 @@ class LateWrite:
 
 @dataclass(frozen=True, slots=True)
 class Restarted:
-    """A watch could not continue without a gap, and began anew after `revision`. Read the present state now; the events from here
-    on are complete."""
+    """A notice that a watch missed events and restarted. Re-read the current state when you receive it.
+
+    Attributes:
+        revision: The revision after which events are complete again.
+    """
 
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """A piece of the history of a key, oldest first. `next`: pass it as `after`; None: this was the last. `first_revision`: the
-    oldest record that is kept of any key; earlier ones have been dropped."""
+    """One page of the event history of a key.
+
+    Attributes:
+        key: The key.
+        records: The events, oldest first.
+        next: The `after` argument for the next page, or None on the last page.
+        first_revision: The oldest revision retained for any key.
+        last_revision: The newest revision in the event log.
+        raw: The decoded response body.
+        late_writes: Recently reported writes with a stale fencing token.
+    """
 
     key: str
     records: tuple[Record, ...]
@@ -81,7 +118,7 @@ class HistoryPage:
 
 
 def record_of(raw: Mapping[str, Any]) -> Record:
-    """One record, as history and events have it."""
+    """Parse one lock event from a history response or a watch."""
     return Record(
         revision=int(raw["revision"]),
         kind=str(raw["kind"]),
@@ -103,7 +140,7 @@ def record_of(raw: Mapping[str, Any]) -> Record:
 
 
 def history_page_of(raw: Mapping[str, Any]) -> HistoryPage:
-    """The answer of a read of history."""
+    """Parse the response to a history request."""
     return HistoryPage(
         key=str(raw["key"]),
         records=tuple(record_of(each) for each in raw.get("records") or ()),
@@ -116,7 +153,7 @@ def history_page_of(raw: Mapping[str, Any]) -> HistoryPage:
 
 
 def late_writes_of(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
-    """Those in an answer, oldest first; none from a node of an earlier version."""
+    """Parse the reports of stale writes in a response, oldest first. Older nodes send none."""
     return tuple(
         LateWrite(str(each["key"]), int(each["fence"]), int(each["highest"]), _at(each["wall_ms"]))
         for each in raw.get("late_writes") or ()
@@ -124,16 +161,19 @@ def late_writes_of(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
 
 
 def wall_ms(moment: datetime | float | None) -> int | None:
-    """Unix milliseconds of a time of day: an aware `datetime`, or Unix seconds. Raises `ValueError` for a naive one, which would
-    mean something else on each machine."""
+    """Convert an aware `datetime` or Unix seconds to Unix milliseconds, passing None through.
+
+    Raises:
+        ValueError: The time is naive, and so would differ between machines, or is before 1970.
+    """
     if moment is None:
         return None
     if isinstance(moment, datetime):
         if moment.tzinfo is None:
-            raise ValueError("a time needs its zone, for example datetime.now(UTC)")
+            raise ValueError("the datetime needs a time zone; use, for example, datetime.now(UTC)")
         moment = moment.timestamp()
     if moment < 0:
-        raise ValueError("a time before 1970 has no events")
+        raise ValueError(f"the time must not be before 1970; got {moment} Unix seconds")
     return round(moment * MS_PER_SECOND)
 
 

@@ -1,7 +1,4 @@
-"""The reasons for a refused acquire: held, done, in doubt, closed, a deadlock.
-
-Rule: pure. The response of a node becomes the exception that says what to do. Keys are named as the request named them.
-"""
+"""Conversion of refused acquires to client exceptions."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
 
 
 def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcquired | None:
-    """The exception for one of these codes; None for every other."""
+    """Return the exception for a refused acquire, or None if `code` is a different kind of error."""
     if code in HELD_CODES:
         holders = holders_of(body.get("holders"))
         return NotAcquired(
@@ -31,7 +28,7 @@ def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcq
         )
     if code == Code.DEADLOCK:
         cycle = cycle_of(body.get("cycle"))
-        told = f"{named(keys)}: waiting would close a circle of {len(cycle)} tasks"
+        told = f"{named(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
         return Deadlock(told, keys=keys, cycle=cycle)
     if code not in CLOSED_CODES:
         return None
@@ -42,7 +39,7 @@ def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcq
             ended = "failed" if closed.failed else closed.ended
             message = f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
         return InDoubt(message, keys=keys, closed=closed)
-    if closed is None:  # a node that does not say why: still nobody got the lock
+    if closed is None:  # the node gave no details
         return NotAcquired(f"{named(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE:
         return AlreadyDone(f"{closed.key!r} is done already", keys=keys, closed=closed)
@@ -58,7 +55,7 @@ def _obstacle(code: str, holders: tuple[Holder, ...]) -> str:
     if code == Code.WAIT_TIMEOUT:
         return "it was not free before the wait ended"
     if not holders:
-        return "others wait for it"
+        return "other requests are waiting for it"
     first, more = holders[0], len(holders) - 1
     owner = f"session {first.session_ref}" if first.owner is None else repr(first.owner)
     return f"held by {owner} (token {first.token}){f' and {more} more' if more else ''}"

@@ -1,4 +1,4 @@
-"""The report of a node (`GET /v1/cluster/node`), with the time of the request. For `holdfast status` and `holdfast doctor`."""
+"""The diagnostic report of a node (`GET /v1/cluster/node`), used by `holdfast status` and `holdfast doctor`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,31 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """`asked_at`, `answered_at`: seconds on the client's clock around the call. `raw`: the answer, as openapi.yaml describes it.
-    `leader` None: the node knows none, or is not connected with the one that it knew last."""
+    """The diagnostic report of one node.
+
+    Attributes:
+        node: The name of the node.
+        version: The Holdfast version that it runs.
+        leader: The name of the leader, or None if the node knows none or is disconnected from it.
+        ready: Whether the node is ready to serve requests.
+        asked_at: The client's clock when the request was sent, in seconds.
+        answered_at: The client's clock when the response arrived, in seconds.
+        raw: The decoded response body, as described in openapi.yaml.
+    """
 
     node: str
     version: str
     leader: str | None
     ready: bool
     clock: float
-    """The node's clock, in seconds: only the difference of two of them says anything."""
+    """The node's monotonic clock in seconds. Only differences between readings are meaningful."""
     asked_at: float
     answered_at: float
     raw: Mapping[str, Any] = field(repr=False, compare=False)
 
 
 def report_of(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> NodeReport:
-    """Of the body of an answer."""
+    """Parse a node's diagnostic report, adding the times of the request and the response."""
     node, leader = str(raw["node"]), raw["leader"]
     # A disconnected node still names the last leader that it knows, until there is another.
     near = {node, *(peer["name"] for peer in raw["peers"] if peer["connected"])}

@@ -1,1 +1,1 @@
-"""The client's use of its process: a clock, tasks, threads, event loops, and forked children."""
+"""Runtime support for the client: clocks, background tasks, threads, event loops and fork handling."""

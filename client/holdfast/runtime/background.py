@@ -1,7 +1,6 @@
-"""Background tasks of the client: renewals, withdrawals, callbacks.
+"""Supervision of the client's background tasks, such as renewals and callbacks.
 
-Rule: each task is referenced (asyncio may drop one that is not), has a name, and ends with its owner. A failure in it is logged
-and never swallowed. What the owner starts limits their number.
+Each task is named, strongly referenced (asyncio may drop it otherwise) and ends with its owner. Failures are always logged.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ T = TypeVar("T")
 
 
 class Chores:
-    """The background tasks of one owner."""
+    """A group of background tasks that can be cancelled and awaited together."""
 
     def __init__(self) -> None:
-        # In the order in which they began, so that they also end in an order that a seed decides.
+        # A dict keeps the start order, so that cancellation is deterministic in simulations.
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
     def spawn(
         self, work: Coroutine[Any, Any, T], what: str, *, awaited: bool = False
     ) -> asyncio.Task[T]:
-        """Start `work`. `awaited`: a caller gets the outcome, so a failure need not be logged."""
+        """Start a named background task. Its failure is logged unless it is `awaited` by a caller."""
         task = asyncio.get_running_loop().create_task(work, name=f"holdfast: {what}")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -37,18 +36,18 @@ class Chores:
         return task
 
     def call(self, callbacks: tuple[Callable[..., object], ...], *arguments: object) -> None:
-        """Call what a user has given: ordinary functions, or coroutine functions."""
+        """Run each user callback, synchronous or asynchronous, in a background task."""
         for callback in callbacks:
             self.spawn(_call(callback, *arguments), "callback")
 
     def cancel(self) -> None:
-        """Cancel them all, but not the task that asks for it."""
+        """Cancel all background tasks except the current one."""
         current = asyncio.current_task()
         for task in [each for each in self._tasks if each is not current]:
             task.cancel()
 
     async def finish(self) -> None:
-        """Wait until all have ended."""
+        """Wait until all background tasks except the current one have ended."""
         current = asyncio.current_task()
         while rest := {each for each in self._tasks if each is not current}:
             await asyncio.wait(rest)
@@ -61,11 +60,11 @@ async def _call(callback: Callable[..., object], *arguments: object) -> None:
 
 
 def _look(task: asyncio.Task[Any]) -> None:
-    """Read the exception: if the waiting caller was cancelled meanwhile, asyncio would otherwise print a traceback."""
+    """Retrieve a task's exception, so that asyncio prints no traceback if its awaiting caller was cancelled."""
     if not task.cancelled():
         task.exception()
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("%s failed: %s", task.get_name(), error, exc_info=error)
+        log.error("background task %s failed: %s", task.get_name(), error, exc_info=error)

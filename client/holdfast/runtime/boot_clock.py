@@ -1,7 +1,7 @@
-"""The clock by which client and coordinator measure time. It also runs while the machine is suspended, as leases do.
+"""The monotonic clock of client and server, which keeps running while the machine is suspended.
 
-Rule: only this module knows which clock of the system that is. Linux: CLOCK_BOOTTIME (CLOCK_MONOTONIC stops in suspend). macOS
-has no clock of that name; its CLOCK_MONOTONIC continues. Use it for durations only: its zero means nothing.
+Linux uses CLOCK_BOOTTIME, because CLOCK_MONOTONIC stops in suspend. On macOS, CLOCK_MONOTONIC keeps running. The epoch is
+arbitrary, so use the clock for durations only.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from functools import partial
 from typing import Final
 
 BOOT_CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""For `time.clock_gettime`, and for other processes of the same machine that are told an instant."""
+"""The `time.clock_gettime` id of the boot clock, whose readings are comparable between processes on one machine."""
 
 
-# Read dozens of times for each entry of the log, so without a frame of Python around them.
+# `partial` avoids a Python frame; the clock is read dozens of times per log entry.
 boot_seconds: Final[partial[float]] = partial(time.clock_gettime, BOOT_CLOCK_ID)
-"""Seconds since the machine started."""
+"""A function that returns the seconds since boot."""
 
 boot_ns: Final[partial[int]] = partial(time.clock_gettime_ns, BOOT_CLOCK_ID)
-"""The same in nanoseconds."""
+"""A function that returns the nanoseconds since boot."""

@@ -1,7 +1,7 @@
-"""The time port: the only place of the client that reads a clock.
+"""The client's clock interface and its real implementation.
 
-Rule: durations are measured on a clock that also runs while the machine is suspended (`boot_clock.py`), because leases end while
-a laptop or a virtual machine sleeps. No wall clock decides anything. Tests pass in a clock of their own.
+Invariant: durations are measured on a clock that also runs while the machine is suspended (`boot_clock.py`), because leases end
+while a laptop or a virtual machine sleeps. No wall clock decides anything. Tests pass in a clock of their own.
 """
 
 from __future__ import annotations
@@ -19,23 +19,22 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
 SLEEP_SLICE_SECONDS: Final = 1.0
-"""The event loop sleeps on a clock that stands still in suspend. Sleeping in slices bounds how late a wake-up can be after
-the machine resumes; one wake-up a second is too little to matter."""
+"""The longest single sleep. The event loop's clock stops in suspend, so this bounds the wake-up delay after a resume."""
 
 
 class Clock(Protocol):
-    """What the client needs of time. Instants are seconds on an arbitrary, never-decreasing scale."""
+    """The client's source of time, in seconds on a monotonic scale with an arbitrary epoch."""
 
     def now(self) -> float:
-        """The present instant."""
+        """Return the current time in seconds."""
         ...
 
     async def sleep_until(self, instant: float) -> None:
-        """Return at or after `instant`."""
+        """Sleep until the clock reaches `instant`."""
         ...
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        """A block that is cancelled, and raises `TimeoutError`, after `seconds` (infinity: never)."""
+        """Return a context manager that cancels its block with `TimeoutError` after `seconds`, which may be infinite."""
         ...
 
 
@@ -44,16 +43,16 @@ _read: Final[Callable[[], float]] = partial(time.clock_gettime, BOOT_CLOCK_ID)
 
 
 class BootClock:
-    """The real clock."""
+    """The real clock, which includes time spent in system suspend."""
 
     now: staticmethod[[], float] = staticmethod(_read)
-    """Seconds since boot, suspend included where the system can tell."""
+    """A function that returns the seconds since boot, including suspend where supported."""
 
     async def sleep_until(self, instant: float) -> None:
-        """Sleep on this clock, not on the loop's."""
+        """Sleep until the boot clock reaches `instant`, even across a system suspend."""
         while (left := instant - _read()) > 0:  # noqa: ASYNC110 - time is not an event
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        """A plain asyncio timeout: it only bounds one attempt, so the loop's own clock is good enough."""
+        """Return an asyncio timeout. It bounds only one attempt, so the event loop's clock is sufficient."""
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))

@@ -1,8 +1,8 @@
-"""Names the tasks and threads of a client for the cluster, which finds deadlocks by these names.
+"""Names for a client's tasks and threads, which the cluster uses for deadlock detection.
 
-Rule: a task or thread keeps its name as long as it holds a lock, no other one of this client has the same, and the name says
-nothing about the person or the work: `task 3`. The user's text (`context=`) is put before the name and never replaces it. If the
-text alone were the name, two tasks with the same text would be one to the cluster:
+Invariant: a task or thread keeps its name as long as it holds a lock, no other one of this client has the same, and the name
+says nothing about the person or the work: `task 3`. The user's text (`context=`) is put before the name and never replaces it.
+If the text alone were the name, two tasks with the same text would be one to the cluster:
 
     time 0  task A holds k, task B holds j, both with the context "collect"
     time 1  A waits for j, which "collect" holds: to the cluster that is A itself, and it refuses a deadlock that does not exist
@@ -23,13 +23,13 @@ from typing import Final
 from holdfast import wire
 
 NAME_BYTES_MAX: Final = 28
-"""`thread ` and the digits of the largest integer, in brackets."""
+"""The bytes of a context reserved for the generated name, such as `(thread 3)`."""
 NOTE_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
-"""What is left for the user's text."""
+"""The maximum size of the user's `context` label in bytes."""
 
 
 class ThreadHolder:
-    """Stands for a thread, the one that makes it. Thread ids are used again after a thread's end; this object is not."""
+    """The identity of a thread as a lock holder. Unlike a thread id, it is never reused."""
 
     __slots__ = ("__weakref__", "name", "thread")
 
@@ -39,15 +39,15 @@ class ThreadHolder:
 
 
 class Contexts:
-    """The names that one client has given."""
+    """The registry of unique names for one client's tasks and threads."""
 
     def __init__(self) -> None:
-        # As a `WeakKeyDictionary`, which takes a call of Python to look something up.
+        # Works like a `WeakKeyDictionary`, without its Python-level call per lookup.
         self._names: dict[weakref.ref[object], tuple[int, str, str | None]] = {}
         self._numbers = itertools.count(1)
 
     def of(self, holder: object, note: str | None, is_holding: bool) -> str:
-        """The context of a request of `holder`, which holds something already or not."""
+        """Return the context name of a task or thread, which stays unchanged while it holds a lock."""
         known = self._names.get(weakref.ref(holder))
         if known is not None and (is_holding or known[2] == note):
             return known[1]
@@ -60,7 +60,7 @@ class Contexts:
 
 
 def check_note(note: str | None) -> str | None:
-    """Raises `ValueError` for a text that is too long to stand before a task's name."""
+    """Return the user's `context` label, or raise `ValueError` if it is too long."""
     if note is not None and len(note.encode(errors="surrogatepass")) > NOTE_BYTES_MAX:
-        raise ValueError(f"context has at most {NOTE_BYTES_MAX} bytes")
+        raise ValueError(f"context is too long; use at most {NOTE_BYTES_MAX} bytes")
     return note

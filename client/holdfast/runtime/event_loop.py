@@ -1,4 +1,4 @@
-"""The event loop of an asynchronous client, and the move to the next loop when that one has ended.
+"""Binding of an asynchronous client to an event loop, and rebinding after that loop has closed.
 
 Some programs call `asyncio.run` for each call (Celery tasks, Django's `async_to_sync`). At the end of each loop the connections and
 renewals of the client end too. On the next loop the client continues with new connections and the same sessions.
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class ClientLoop:
-    """The event loop that one client uses at present."""
+    """The binding between an asynchronous client and its current event loop."""
 
     def __init__(
         self,
@@ -45,49 +45,48 @@ class ClientLoop:
         holds: Holds,
         make_transport: Callable[[], Transport] | None,
     ) -> None:
-        """`make_transport`: makes the transport for the next loop; None: the transport was given, and belongs to no loop."""
+        """Create the binding. `make_transport` builds a transport for each new loop; None keeps the existing transport."""
         self._requester = requester
         self._sessions = sessions
         self._holds = holds
         self._make_transport = make_transport
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._is_running: Callable[[], bool] = bool  # of that loop; False: there is none yet
+        self._is_running: Callable[[], bool] = bool  # returns False until a loop is bound
         self._thread = 0
         self._end: AsyncGenerator[None] | None = None
         self.entered: asyncio.AbstractEventLoop | None = None
-        """On which the client was entered, perhaps before any call."""
+        """The event loop on which `async with` entered the client, possibly before any request."""
         requester.settle = self.settle
         sessions.at_end = self.aclose
 
     def settle(self) -> None:
-        """Called before each request: move the client to the running loop if its own has ended. Raises `RuntimeError` if its own
-        loop is still open."""
+        """Bind the client to the running event loop, or raise `RuntimeError` if it is bound to another open loop."""
         if self._thread != get_ident() or not self._is_running():
             self._arrive()
 
     def tell(self, what: Callable[[T], object], value: T) -> None:
-        """From any thread: run `what(value)` soon on the client's loop, if it has one that runs. Never waits."""
+        """Schedule `what(value)` on the client's event loop from any thread. Do nothing if there is no open loop."""
         loop = self._loop or self.entered
         if loop is None:
-            log.debug("a client that has made no call yet belongs to no event loop")
+            log.debug("callback dropped: the client is not yet bound to an event loop")
             return
         try:
             loop.call_soon_threadsafe(what, value)
         except RuntimeError:
-            log.debug("the event loop of this client has ended")
+            log.debug("callback dropped: the client's event loop has closed")
 
     def is_settled(self) -> bool:
-        """Whether the client is used on its loop. Comparing threads avoids a system call for each request."""
+        """Return whether the caller runs on the client's event loop. Comparing threads avoids a system call."""
         return self._thread == get_ident() and self._is_running()
 
     def arrive(self) -> asyncio.Task[Any] | None:
-        """`settle`, and the present task."""
+        """Bind the client to the running event loop and return the current task."""
         if self._thread != get_ident() or not self._is_running():
             self._arrive()
         return asyncio.current_task(self._loop)
 
     def task(self) -> asyncio.Task[Any] | None:
-        """The present task. Raises `RuntimeError` where no loop runs. Without the loop asyncio makes a system call to find it."""
+        """Return the current task, or raise `RuntimeError` outside an event loop. Passing the loop avoids a system call."""
         is_here = self._thread == get_ident() and self._is_running()
         return asyncio.current_task(self._loop if is_here else None)
 
@@ -97,8 +96,7 @@ class ClientLoop:
             return  # no loop runs yet, or a simulation moved the loop to another thread
         if before is not None and not before.is_closed():
             raise RuntimeError(
-                "this client belongs to another event loop, which has not been closed: make a client for each event loop, or "
-                "use holdfast.connect_sync, whose client any thread may use"
+                "this client belongs to another event loop that is still open; create one client per event loop, or " "use the thread-safe holdfast.connect_sync"
             )
         self._loop, self._is_running, self._thread = loop, loop.is_running, get_ident()
         if before is not None:
@@ -116,7 +114,7 @@ class ClientLoop:
         try:
             self._end.__anext__().send(
                 None
-            )  # runs it up to its `yield`, which registers it with the loop
+            )  # starting the generator registers it
         except StopIteration:
             return
 
@@ -141,7 +139,7 @@ class ClientLoop:
             )
 
     async def aclose(self) -> None:
-        """Called when the client is closed."""
+        """Stop watching for the shutdown of the event loop, when the client closes."""
         end, self._end = self._end, None
         if end is not None:
             await end.aclose()

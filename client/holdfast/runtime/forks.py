@@ -1,8 +1,8 @@
-"""Clients in a forked child (gunicorn with preload, Celery's prefork pool, multiprocessing).
+"""Fork handling for clients, as needed by gunicorn with preload, Celery's prefork pool and multiprocessing.
 
-Rule: the child starts with new objects and does not touch those of the parent. The two share sockets and the selector: closing a
-connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain. So inherited
-objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
+Invariant: the child starts with new objects and does not touch those of the parent. The two share sockets and the selector:
+closing a connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain.
+So inherited objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Final, Protocol
 
 
 class Forkable(Protocol):
-    """Something that a child has to begin anew."""
+    """An object that must reset its state in a forked child."""
 
     def _forked(self) -> None:
-        """In the child, right after the fork, on its only thread."""
+        """Reset the object in the child process, immediately after a fork."""
         ...
 
 
@@ -25,26 +25,25 @@ _kept: Final[list[object]] = []
 
 
 class Lineage:
-    """Of this process."""
+    """A counter of the forks that led to the current process."""
 
     __slots__ = ("forks",)
 
     def __init__(self) -> None:
         self.forks: int = 0
-        """Between the process that imported this and the present one. Cheaper to ask for than a process id, which is a call of the
-        system: each grant compares it several times."""
+        """The number of forks since this module was imported. Comparing it detects a fork without the system call of `getpid`."""
 
 
 lineage: Final = Lineage()
 
 
 def on_fork(each: Forkable) -> None:
-    """Call `each` in every forked child from now on, for as long as it lives."""
+    """Register an object, by weak reference, to be reset in every forked child."""
     _all.add(each)
 
 
 def keep_for_ever(*inherited: object) -> None:
-    """Nothing of `inherited` is collected in this process, nor anything that it refers to."""
+    """Protect objects inherited from the parent process from garbage collection."""
     _kept.append(inherited)
 
 

@@ -1,4 +1,4 @@
-"""Which signals a command that goes on for long answers."""
+"""Selection of the signals that a long-running command handles."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ if TYPE_CHECKING:
 
 
 def answered(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:
-    """`signals`, without SIGHUP if this process was started to ignore it: with `nohup` it goes on when its terminal is closed. A
-    handler would undo that, for the programs that it starts, too."""
+    """Return the signals to install handlers for, omitting SIGHUP if it is ignored.
+
+    A handler would defeat `nohup`, both for this process and for its children.
+    """
     ignores_hangup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return tuple(each for each in signals if each != signal.SIGHUP or not ignores_hangup)

@@ -1,4 +1,4 @@
-"""Threads for blocking work: resolving host names, and callbacks of users.
+"""Thread pools for blocking work: DNS lookups and user callbacks.
 
 Rules:
 * They continue after the main thread has ended. Those of `concurrent.futures`, and so asyncio's own, accept no work from then on,
@@ -25,11 +25,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 LINE_MAX: Final = 10_000
-"""Calls that may wait for a thread: as many locks as one client may lose in one moment."""
+"""The maximum number of calls queued for a thread pool, sized for a client that loses all its locks at once."""
 
 
 class DaemonThreads(Executor):
-    """As many threads as are needed at once, up to `count_max`. Never shut down."""
+    """An executor that starts up to `count_max` daemon threads on demand and never shuts down."""
 
     def __init__(self, name: str, count_max: int) -> None:
         self._name = name
@@ -38,22 +38,22 @@ class DaemonThreads(Executor):
         forks.on_fork(self)
 
     def _forked(self) -> None:
-        """In the child there is none of them."""
-        # Nothing here takes a lock: a signal handler may come by in the middle of any of it.
+        """Reset the pool to no threads and an empty queue, as a forked child needs."""
+        # Use no mutexes: a signal handler may re-enter the pool at any point.
         self._line: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
         self._idle: deque[None] = deque()  # an item for each thread that waits for work
         self._threads: list[threading.Thread] = []
 
     def prepare(self) -> None:
-        """Start a thread in advance for the end of the process, when Python can start none."""
+        """Start one worker thread in advance, because Python cannot start threads during shutdown."""
         if not self._threads:
             self._idle.append(None)
             self._start()
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Run `work` soon. Raises `RuntimeError` if too much waits already, or no thread can be had."""
+        """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
         if self._line.qsize() >= LINE_MAX:
-            raise RuntimeError(f"{LINE_MAX} calls wait for the threads of {self._name!r}")
+            raise RuntimeError(f"thread pool {self._name!r} is overloaded: {LINE_MAX} calls wait in its queue")
         try:
             self._idle.pop()
         except IndexError:
@@ -69,7 +69,7 @@ class DaemonThreads(Executor):
         thread = threading.Thread(target=self._serve, name=name, daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # the process is ending: those that there are have to do
+        except RuntimeError:  # the process is exiting; use the existing threads
             if not self._threads:
                 raise
         else:
@@ -87,12 +87,11 @@ class DaemonThreads(Executor):
                 else:
                     done.set_result(result)
                     del result
-            del done, work  # what they refer to may be waiting to be collected
+            del done, work  # allow garbage collection while idle
             idle.append(None)
 
 
 NAMES: Final = DaemonThreads("names", 16)
-"""For `getaddrinfo` and whatever else an event loop of ours hands to a thread. A name server that is silent occupies one for each
-name that is looked up."""
+"""The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
 CALLBACKS: Final = DaemonThreads("callbacks", 32)
-"""For `on_lost` and its like, which may block for as long as they like."""
+"""The thread pool for user callbacks such as `on_lost`, which may block indefinitely."""

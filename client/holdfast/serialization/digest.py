@@ -20,11 +20,11 @@ from uuid import UUID
 from holdfast.serialization.records import fields_of
 
 DIGEST_CHARACTERS: Final = 32
-"""128 bits of SHA-256."""
+"""The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""
 
 
 class PayloadDigest:
-    """Computes the digest of the chosen arguments of one function.
+    """A callable that hashes the selected arguments of one function.
 
     An argument that equals its default is left out, so that a new optional parameter does not change stored digests.
     """
@@ -81,7 +81,7 @@ def _encode_default(parameter: inspect.Parameter) -> str | None:
 
 
 def _encode(value: Any) -> str:
-    """Return a self-delimiting text for `value`. Lists equal tuples and UUIDs their text, as they do after a trip through JSON."""
+    """Encode a value as self-delimiting text for hashing. As in JSON, tuples equal lists and UUIDs equal their text."""
     kind = type(value)
     if kind is str:
         return f"s{len(value)}:{value}"

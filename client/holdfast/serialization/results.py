@@ -29,14 +29,14 @@ CONVERSION_ERRORS: Final = (
     RecursionError,
     msgspec.MsgspecError,
 )
-"""What `encode` and `decode` raise for a value or text that does not fit."""
+"""The exceptions raised when a result cannot be encoded or decoded."""
 
 
 class ResultCodec:
-    """Encodes and decodes the results of one function."""
+    """The JSON encoder and decoder for the return values of one `once` function."""
 
     def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
-        """Prepare for a return annotation. Raise `TypeError` or `NameError` if values of that type cannot be restored."""
+        """Create a codec for a return annotation, raising `TypeError` or `NameError` if its values cannot be restored."""
         self._classes = classes_in(annotation, scope)
         is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
         options = typing.get_args(annotation) if is_union else (annotation,)
@@ -45,18 +45,18 @@ class ResultCodec:
         self.accepts_none: Final[bool] = any(each in (type(None), Any, object) for each in options)
 
     def encode(self, value: object) -> str:
-        """Return the text to store for `value`."""
+        """Encode a return value as JSON text that decodes to an equal value."""
         text = self._encode_plain(value)
         if text is None:
             text = _encode({_TAG: to_tagged(value, self._classes)}).decode()
             if not self._is_same(self.decode(text), value):
-                raise ValueError("it changes when it is stored and read back")
+                raise ValueError("the result changes when it is stored and read back")
         if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
-            raise ValueError(f"it takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
+            raise ValueError(f"the result takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
         return text
 
     def decode(self, text: str) -> Any:
-        """Return the value of a stored text. A function that returns text also accepts text that is not JSON."""
+        """Decode a stored result. If the function returns text, input that is not JSON is returned unchanged."""
         if text.startswith(_TAGGED_PREFIX):
             return from_tagged(msgspec.json.decode(text)[_TAG], self._classes)
         reasons = []

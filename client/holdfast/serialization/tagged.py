@@ -37,7 +37,7 @@ BUILT_IN: Final[dict[str, type]] = {
 
 
 def to_tagged(value: Any, classes: Mapping[str, type]) -> Any:
-    """Return the tagged form of `value`. Raise `TypeError` for a type that is not in `classes`."""
+    """Convert a value to JSON data with type tags, raising `TypeError` for a type that is not in `classes`."""
     kind = type(value)
     if kind in LITERALS:
         return value
@@ -65,7 +65,7 @@ def to_tagged(value: Any, classes: Mapping[str, type]) -> Any:
 
 
 def from_tagged(tagged: Any, classes: Mapping[str, type]) -> Any:
-    """Return the value that `to_tagged` encoded."""
+    """Rebuild a value from JSON data with type tags."""
     if type(tagged) in LITERALS:
         return tagged
     name, content = tagged

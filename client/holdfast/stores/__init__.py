@@ -1,7 +1,6 @@
-"""Stores: where locks can be kept other than in a cluster. The address decides which store is used.
+"""Lock backends other than a cluster: memory, SQLite, PostgreSQL and Redis, selected by address.
 
-`base.py` is the typed port of a store; SQL and Redis implement it, and `store_calls.py` connects it to the client. Locks in
-memory are in the lock table of the cluster itself (`memory.py`). So all stores have the same client, with the same sessions,
-renewals and retries. `capabilities.py` has what each store guarantees. `sql/` and `redis.py` need an extra; only `address.py`
-loads them, when an address asks for them.
+`base.py` defines the interface that SQL and Redis implement, and `transport.py` connects it to the client. `memory/` runs the
+cluster's own lock table in-process. All stores therefore share the client's sessions, renewals and retries. `capabilities.py`
+lists their guarantees. `sql/` and `redis/` need extras, so `address.py` imports them on demand.
 """

@@ -1,4 +1,4 @@
-"""Which address means which store.
+"""Parsing of store addresses, and selection of the store that an address names.
 
 Rules:
 * Nothing is loaded or opened before it is needed. Reading an address imports neither SQLAlchemy nor redis, and does no I/O.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 CLUSTER_SCHEMES: Final = ("http", "https")
 ASYNCHRONOUS: Final = ("aiosqlite", "asyncpg", "psycopg_async")
-"""Drivers for SQLAlchemy's own asyncio. Holdfast calls the database on threads of its own, so they fail at the first lock."""
+"""SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
 POSTGRES_DRIVERS: Final = ("psycopg", "psycopg2")
 
 _PASSWORD: Final = re.compile(r"(?<=://)([^:/?@]*):(.*)@")
@@ -45,17 +45,18 @@ EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+p
 
 
 def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
-    """What `connect` was given, if it names a store; None if it names a cluster.
+    """Parse the endpoints given to `connect` as a store address, or return None if they name a cluster.
 
-    Raises `ValueError` for a scheme that is unknown or an address that its store cannot use, and `ModuleNotFoundError` if the
-    store needs an extra that is not installed.
+    Raises:
+        ValueError: The scheme is unknown, or the address is invalid for its store.
+        ModuleNotFoundError: The store needs an extra that is not installed.
     """
     if not isinstance(endpoints, str):
         parts = list(endpoints)
         if not any(_scheme(each) not in ("", *CLUSTER_SCHEMES) for each in parts):
             return None
         if len(parts) != 1:
-            raise ValueError("a store has one address; several are for the nodes of a cluster")
+            raise ValueError(f"a store takes one address, not {len(parts)}; only a cluster has several")
         endpoints = parts[0]
     url = _with_full_scheme(endpoints.strip())
     scheme = _scheme(url)
@@ -65,7 +66,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
     url, direct = _taken_out(url, "direct")
     kind = scheme.partition("+")[0]
     if direct is not None and kind != "postgresql":
-        raise ValueError("direct= is for a PostgreSQL behind a pooler, and this address is not one")
+        raise ValueError("direct= applies only to PostgreSQL behind a pooler; remove it from this address")
     fence_floor = 0 if floor is None else _fence_floor(floor)
     if kind == "memory":
         return StoreAddress(url, shown_address(url), _memory(url), fence_floor)
@@ -93,25 +94,24 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
         shown = shown_address(url)
         _need("redis", "redis", shown)
         return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
-    raise ValueError(f"{scheme}:// is no store that Holdfast knows; addresses look like {EXAMPLES}")
+    raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
 
 
 def sql_address(url: str) -> str:
-    """An address for SQLAlchemy, with its driver, that means the same wherever the process goes, for the store and the ledger
-    alike: the file with its whole path, and a password in which an `@` was typed as it is.
+    """Normalize a SQLAlchemy URL: name the driver, make a SQLite path absolute, and escape `@` in the password.
 
-    Raises `ValueError` for an asynchronous driver; the message has the address to write.
+    Raises:
+        ValueError: The URL names an asyncio driver.
     """
     url = _with_full_scheme(url)
     scheme = _scheme(url)
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCHRONOUS:
         raise ValueError(
-            f"{scheme}:// names a driver for asyncio, and Holdfast needs none, also in programs that use asyncio: "
-            f"write {kind}://{_rest(shown_address(url))}"
+            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: write " f"{kind}://{_rest(shown_address(url))}"
         )
     if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
-        url = f"postgresql+psycopg://{_rest(url)}"  # what our extra brings; the default of SQLAlchemy changes
+        url = f"postgresql+psycopg://{_rest(url)}"  # SQLAlchemy's default driver varies
     if kind != "sqlite":
         return _CREDENTIALS.sub(lambda found: f"{found[1]}:{found[2].replace('@', '%40')}@", url)
     before, slashes, path = url.partition(":///")
@@ -124,12 +124,12 @@ def sql_address(url: str) -> str:
 
 
 def shown_address(url: str) -> str:
-    """The address without its passwords."""
+    """Return an address with its passwords masked."""
     return _PASSWORD_IN_QUERY.sub(r"\1=***", _PASSWORD.sub(r"\1:***@", url))
 
 
 def open_store(address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> Transport:
-    """The transport of a store. Does no I/O yet, except that a memory store with a file reads and locks it."""
+    """Create the client transport for a store. Only a file-backed memory store does I/O at this point."""
     store = address.capabilities.store
     if store.startswith("memory"):
         from holdfast.stores.memory.store import open_memory
@@ -148,7 +148,15 @@ def open_store(address: StoreAddress, clock: Clock, draw: Callable[[], float]) -
 
 
 def capabilities_of(endpoints: str | Sequence[str]) -> Capabilities:
-    """What the store behind an address promises. Raises as `parse_store`."""
+    """Return the guarantees of the store or cluster at an address, without connecting to it.
+
+    Args:
+        endpoints: An address as given to `connect`.
+
+    Raises:
+        ValueError: The address is invalid.
+        ModuleNotFoundError: The store needs an extra that is not installed.
+    """
     address = parse_store(endpoints)
     return capabilities.CLUSTER if address is None else address.capabilities
 
@@ -158,13 +166,13 @@ def _memory(url: str) -> Capabilities:
 
 
 def _scheme(address: str) -> str:
-    """Lower case; empty where there is none."""
+    """Return the lower-case scheme of an address, or an empty string if it has none."""
     scheme, found, _ = address.strip().partition("://")
     return scheme.lower() if found else ""
 
 
 def _with_full_scheme(url: str) -> str:
-    """libpq and many platforms (DATABASE_URL) write postgres://, which SQLAlchemy does not know."""
+    """Rewrite the common `postgres://` scheme to `postgresql://`, which SQLAlchemy requires."""
     return f"postgresql://{_rest(url)}" if _scheme(url) == "postgres" else url
 
 
@@ -173,14 +181,14 @@ def _rest(url: str) -> str:
 
 
 def _taken_out(url: str, name: str) -> tuple[str, str | None]:
-    """The address without this parameter, and its value if it is there."""
+    """Remove a query parameter from a URL, and return the new URL and the parameter's value or None."""
     before, _, query = url.partition("?")
     parts = query.split("&") if query else []
     mine = [each for each in parts if each.partition("=")[0] == name]
     if not mine:
         return url, None
     if len(mine) > 1:
-        raise ValueError(f"{name}= stands twice in the address")
+        raise ValueError(f"{name}= appears twice in the address; give it once")
     left = "&".join(each for each in parts if each not in mine)
     return before + (f"?{left}" if left else ""), unquote(mine[0].partition("=")[2])
 
@@ -188,7 +196,7 @@ def _taken_out(url: str, name: str) -> tuple[str, str | None]:
 def _fence_floor(text: str) -> int:
     if not (text.isascii() and text.isdecimal() and int(text) < wire.INTEGER_MAX):
         raise ValueError(
-            f"fence_floor= is the highest fence that was seen, a whole number, not {text!r}"
+            f"fence_floor= must be a whole number (the highest fencing token seen so far), not {text!r}"
         )
     return int(text)
 
@@ -197,7 +205,7 @@ def _direct(text: str) -> Direct:
     found = _DIRECT.fullmatch(text)
     if found is None:
         raise ValueError(
-            f"direct= is host, host:port or host:port/database of the server behind the pooler, not {text!r}"
+            f"direct= must be host, host:port or host:port/database of the server behind the pooler, not {text!r}"
         )
     port = None if found["port"] is None else int(found["port"])
     return Direct(found["host"].strip("[]"), port, found["database"])

@@ -1,11 +1,9 @@
-"""The port of a store, in plain types: its calls, its results, and how it refuses.
+"""The interface of the SQL and Redis stores: calls, results and errors.
 
-Rules:
-* A call ends in one of four ways: it returns; it raises `Refusal` (definite: it took no effect), `NotSent` (it certainly took no
-  effect), or `NoAnswer` (it may have taken effect).
-* Arguments have been checked (`store_calls.py`).
-* The id of a session is a secret of its creator. Others see a hash of it, which cannot be reversed because ids are random.
-It knows no store.
+Contract:
+* A call returns, or raises `Refusal` (rejected), `NotSent` (certainly had no effect) or `NoAnswer` (may have taken effect).
+* Arguments have already been validated.
+* A session id is secret. Other clients see a hash of it, which cannot be reversed because ids are random.
 """
 
 from __future__ import annotations
@@ -29,22 +27,24 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import ClosedBy, ClosedView
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
-"""Outcomes of one session that are not acknowledged. The client has a handful, and opens a new session long before this limit."""
+"""The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
 RELEASES_REMEMBERED: Final = 1_000
-"""Per session: a release is repeated within seconds, or not at all."""
+"""The number of released tokens kept per session to answer retried releases, which arrive within seconds."""
 PREVIOUS_REMEMBERED: Final = 200_000
-"""Keys whose last ended hold is kept; what was dropped lies at or below `previous_horizon`."""
+"""The number of keys whose previous hold is retained. Evicted holds are at or below `previous_horizon`."""
 ENDED_SESSION_SECONDS: Final = 3600
-"""For so long the id of an ended session is known, and cannot be opened again."""
+"""How long the id of an ended session is retained, so that it cannot be reopened."""
 WAITERS_SHOWN_MAX: Final = 100
-"""Of one queue in an answer; `queue_length` counts all of it."""
+"""The maximum number of waiters listed per key in a response. `queue_length` counts all of them."""
 RETRY_AFTER_MS: Final = 50
-"""After `overloaded`: the cause is another transaction, and those are short."""
+"""The retry delay after `overloaded`, which is caused by another short transaction."""
 
 
 class Refusal(Exception):
-    """A definite response that is not a success. `holders`: of a key that is held. `extra`: further fields of the response
-    (`ended`, `field`, `queue_length`, ...)."""
+    """A store has rejected a request, which had no effect.
+
+    `holders` lists the holders of a held key. `extra` has further response fields, such as `ended` and `queue_length`.
+    """
 
     def __init__(
         self, code: Code, detail: str, *, holders: tuple[HolderView, ...] = (), **extra: Any
@@ -56,62 +56,62 @@ class Refusal(Exception):
         self.extra = extra
 
     def again(self) -> Refusal:
-        """A copy for another call, because an exception that is raised twice collects the tracebacks of both."""
+        """Return a copy of this refusal, since an exception that is raised twice accumulates both tracebacks."""
         return Refusal(self.code, self.detail, holders=self.holders, **self.extra)
 
 
 def overloaded(detail: str) -> Refusal:
-    """It took no effect, and a retry may succeed."""
+    """Build the refusal for a temporary overload, after which a retry may succeed."""
     return Refusal(Code.OVERLOADED, detail, retry_after_ms=RETRY_AFTER_MS)
 
 
 def session_gone(ended: str | None) -> Refusal:
-    """No such session; `ended`: how it ended, if that is remembered."""
+    """Build the refusal for a session that has ended or, if `ended` is None, is unknown."""
     if ended is None:
-        return Refusal(Code.NO_SUCH_SESSION, "no session of this id is open", field="session")
+        return Refusal(Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session")
     how = "was closed" if ended == "released" else "has expired"
-    return Refusal(Code.SESSION_EXPIRED, f"the session {how}; all it held has ended", ended=ended)
+    return Refusal(Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended)
 
 
 def not_held(ended: str | None) -> Refusal:
-    """There is no such hold (of this session); `ended`: how it ended, if that is remembered."""
+    """Build the refusal for a token that the session does not hold, saying how the hold ended if known."""
     if ended is None:
-        return Refusal(Code.NOT_HELD, "this session holds nothing under this token")
+        return Refusal(Code.NOT_HELD, "this session holds no lock with this token")
     return Refusal(Code.NOT_HELD, f"the hold has ended: {ended}", ended=ended)
 
 
 def request_conflict(detail: str) -> Refusal:
-    """The request id was used for something else, or is settled."""
+    """Build the refusal for a request id that was reused or already acknowledged."""
     return Refusal(Code.CONFLICT, detail, field="request_id")
 
 
-SETTLED: Final = "this request id was settled; it is never executed again"
-OTHER_BODY: Final = "this request id was used with another body"
+SETTLED: Final = "the request id was already settled (acknowledged); use a higher one"
+OTHER_BODY: Final = "the request id was already used for a different request"
 
 
 def waited_in_vain(detail: str = "waited in vain") -> Refusal:
-    """The wait is over."""
+    """Build the refusal for a wait that timed out or was cancelled."""
     return Refusal(Code.WAIT_TIMEOUT, detail)
 
 
 def superseded() -> Refusal:
-    """For an older call of the same waiting acquire: the newest call gets the outcome."""
+    """Build the error for a waiting call that a retry with the same request id has replaced."""
     return Refusal(
-        Code.UNKNOWN_OUTCOME, "another call under the same request id waits in place of this one"
+        Code.UNKNOWN_OUTCOME, "a retry with the same request id has taken over this wait"
     )
 
 
 def too_many_requests() -> Refusal:
-    """The session has too many outcomes that are not acknowledged."""
+    """Build the refusal for a session with too many unacknowledged outcomes."""
     return Refusal(
         Code.LIMIT_REACHED,
-        f"the limit of {REQUESTS_REMEMBERED_MAX} remembered requests of a session is reached",
+        f"the limit of {REQUESTS_REMEMBERED_MAX} stored requests per session is reached",
         limit="request_ids_per_session_max",
     )
 
 
 def held(holders: list[HolderView], queue_length: int) -> Refusal:
-    """The key is held or waited for, and the caller does not wait."""
+    """Build the refusal for a non-waiting acquire of a key that is in use."""
     return Refusal(
         Code.HELD,
         "a key is held or waited for",
@@ -121,14 +121,14 @@ def held(holders: list[HolderView], queue_length: int) -> Refusal:
 
 
 def closed_key(closure: ClosedView) -> Refusal:
-    """Refuse a key that is done or in doubt, in the words of the lock table."""
+    """Build the refusal for a key that is done or in doubt, with the same text as a cluster."""
     refused = refusals.closed(closure)
     view = msgspec.to_builtins(closure_view(closure))
     return Refusal(Code(refused.code), refused.detail, closed=view)
 
 
 def payload_mismatch() -> Refusal:
-    """Refuse an attempt whose key has a record with another digest."""
+    """Build the refusal for an idempotency key that is reused with different arguments."""
     return Refusal(Code.PAYLOAD_MISMATCH, refusals.payload_mismatch().detail)
 
 
@@ -142,7 +142,7 @@ class Done:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """An acquire. Integers in milliseconds, as everywhere in the ports of stores."""
+    """An acquire request to a SQL or Redis store."""
 
     session: str
     request_id: int
@@ -155,7 +155,7 @@ class Ask:
 
     @property
     def fingerprint(self) -> str:
-        """The body without `wait_ms` and `settled`, which may differ from one ask to the next."""
+        """A hash of the fields that must match in a retry, which excludes `wait_ms` and `settled`."""
         attempt = () if self.attempt is None else (self.attempt.digest, self.attempt.recover)
         body = json.dumps([self.keys, self.owner, self.context, *attempt], ensure_ascii=False)
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
@@ -163,7 +163,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """The decision that an acquire holds its keys. `previous`: in the order of the keys."""
+    """The result of a successful acquire in a store. `previous` is parallel to `keys`."""
 
     token: int
     keys: tuple[str, ...]
@@ -176,6 +176,7 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class HolderView:
+    """The holder of a lock, as a store reports it."""
     token: int
     session_ref: str
     owner: str | None
@@ -184,6 +185,7 @@ class HolderView:
 
 @dataclass(frozen=True, slots=True)
 class WaiterView:
+    """A queued acquire request, as a store reports it."""
     session_ref: str
     owner: str | None
     keys: tuple[str, ...]
@@ -192,7 +194,7 @@ class WaiterView:
 
 @dataclass(frozen=True, slots=True)
 class LockView:
-    """One key. `waiters`: the head of the queue."""
+    """The state of one key, as a store reports it. `waiters` is truncated if the queue is long."""
 
     key: str
     holder: HolderView | None
@@ -203,54 +205,60 @@ class LockView:
 
 
 class Store(Protocol):
-    """The port of a store. Every method raises as the module says; each acts at most once for one call."""
+    """The session and lock operations that every SQL or Redis backend implements.
+
+    Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoAnswer`.
+    """
 
     name: str
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
-        """The milliseconds left. Idempotent; another TTL under the same id is a `conflict`, an ended id `session_expired`."""
+        """Open a session, idempotently, and return the milliseconds left of its lease.
+
+        Reusing an id with another TTL gives `conflict`; reusing an ended id gives `session_expired`.
+        """
         ...
 
     async def renew(self, session: str) -> int:
-        """The lease begins anew; the milliseconds left."""
+        """Restart the lease of a session and return the milliseconds left."""
         ...
 
     async def close(self, session: str) -> list[int]:
-        """End a session; the tokens that this released. Idempotent."""
+        """Close a session, idempotently, and return the tokens that were released."""
         ...
 
     async def acquire(self, ask: Ask) -> Granted:
-        """Decided at once, or after up to `wait_ms` in the queue. A repeat attaches to the waiter, or gets the same outcome."""
+        """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
         ...
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
-        """End a hold, with the `outcome` of the API if one is given. Idempotent."""
+        """Release a hold, idempotently, recording the outcome of its work if given."""
         ...
 
     async def cancel(self, session: str, request_id: int) -> int | None:
-        """Withdraw an acquire: its waiter, or its hold, whose token is returned. If it has not arrived yet, it will never act."""
+        """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
         ...
 
     async def read(self, key: str) -> LockView:
-        """One key."""
+        """Return the holder and waiters of one key."""
         ...
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
-        """Up to `limit` keys that are held or waited for, by key."""
+        """Return up to `limit` keys that are held or waited for, sorted by key."""
         ...
 
     async def time_ms(self) -> int:
-        """The store's clock. A response also shows that the store is available."""
+        """Return the store's clock in milliseconds. This also serves as a health check."""
         ...
 
     async def aclose(self) -> None:
-        """Close connections and threads."""
+        """Close the store's connections and threads."""
         ...
 
 
 @runtime_checkable
 class RecordStore(Protocol):
-    """The further calls of a store that keeps attempts and done records. Only such a store gets an `Ask` with an attempt."""
+    """The additional operations of a store that supports `once` attempts and stored results."""
 
     async def complete(
         self, session: str, token: int, done: Done, keys: Sequence[str] | None
@@ -270,5 +278,5 @@ class RecordStore(Protocol):
 
 
 def session_ref(session: str) -> str:
-    """What others see of a session."""
+    """Return the public identifier of a session: a hash of its secret id."""
     return hashlib.blake2b(session.encode(), digest_size=8, person=b"holdfast").hexdigest()

@@ -1,7 +1,8 @@
-"""What each store guarantees and what it does not, as data. `docs/reference/capabilities.md` and `holdfast capabilities` are made from it.
+"""The guarantees of each store, from which docs/reference/capabilities.md and `holdfast capabilities` are generated.
 
-Rule: a guarantee holds after a crash and a restart of the store itself, configured as its documentation recommends. The values of
-a capability are ordered, weakest first: a requirement is also met by a stronger value. This module loads the code of no store.
+Invariant: a guarantee holds after a crash and a restart of the store itself, configured as its documentation recommends. The
+values of a capability are ordered, weakest first: a requirement is also met by a stronger value. This module loads the code of
+no store.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ if TYPE_CHECKING:
 
 
 class Ordered(Enum):
-    """Values with a strength: the order in which they are written, weakest first."""
+    """An enum of guarantee levels, declared from weakest to strongest."""
 
     @property
     def strength(self) -> int:
-        """0 for the weakest."""
+        """The rank of this guarantee level, starting at 0 for the weakest."""
         return list(type(self)).index(self)
 
 
 class Fencing(Ordered):
-    """How far tokens can be relied on to rise."""
+    """The degree to which a store's fencing tokens are guaranteed to increase."""
 
     NONE = "none"
     UNTIL_LOSS = "until_loss"  # over all keys, until the store loses data; then they may repeat
@@ -35,7 +36,7 @@ class Fencing(Ordered):
 
 
 class Durability(Ordered):
-    """What an acknowledged lock survives."""
+    """The failures that an acknowledged lock survives."""
 
     PROCESS = "process"  # ends with the process that keeps it
     CONFIGURED = "configured"  # as the server is configured: often it loses the last second
@@ -44,54 +45,67 @@ class Durability(Ordered):
 
 
 class Failover(Ordered):
-    """What happens to acknowledged locks when another machine takes over."""
+    """The fate of acknowledged locks when another server takes over."""
 
-    MAY_LOSE = "may_lose"  # the one that takes over may not know the last grants: two holders
-    NONE = "none"  # nobody takes over: no lock is granted until the store is back
+    MAY_LOSE = "may_lose"  # the new primary may lack the last grants, allowing two holders
+    NONE = "none"  # no failover: no lock is granted until the store is back
     KEEPS = "keeps"  # nothing acknowledged is lost
 
 
 class Fairness(Ordered):
-    """Who gets a lock that is released."""
+    """The order in which waiters get a released lock."""
 
     NONE = "none"  # the first request after a release
     QUEUE = "queue"  # in the order of the requests
 
 
 class LeaseClock(Ordered):
-    """The clock that ends leases."""
+    """The kind of clock that expires leases."""
 
     WALL = "wall"  # of the server: setting it forward ends leases early, setting it back lengthens them
-    STEADY = "steady"  # nothing that is done to a wall clock matters
+    STEADY = "steady"  # unaffected by wall clock changes
 
 
 class SeveralKeys(Ordered):
-    """Whether several keys can be had at once."""
+    """Whether a store can lock several keys atomically."""
 
     NO = "no"
     ALL_OR_NONE = "all_or_none"
 
 
 class Waiting(Ordered):
-    """How a waiter learns that it is its turn."""
+    """The way in which a waiter learns that a lock has become available."""
 
     POLLING = "polling"  # at growing intervals
     PUSHED = "pushed"  # a message wakes it
 
 
 class Calls(Ordered):
-    """What can be done besides taking and giving back an exclusive lock."""
+    """The set of operations that a store supports."""
 
-    LOCKS = "locks"  # nothing
+    LOCKS = "locks"  # exclusive locks only
     ONCE = "once"  # once, complete, resolve, closures
     ALL = (
-        "all"  # also shared locks and semaphores, checkpoints, on_unclean, watching, history, force
+        "all"  # also shared locks, checkpoints, on_unclean, watch, history, force
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """The promises of one store. `notes`: capability -> a sentence on what stands behind its value here."""
+    """The guarantees of one store.
+
+    Attributes:
+        store: The name of the store.
+        fencing: How reliably fencing tokens increase.
+        durability: Which failures an acknowledged lock survives.
+        failover: Whether a failover can lose locks.
+        fairness: The order in which waiters are granted.
+        clock: The kind of clock that expires leases.
+        several_keys: Whether several keys can be locked atomically.
+        waiting: Whether waiters are notified or poll.
+        calls: The supported operations.
+        notes: Explanatory text, by capability name.
+    """
 
     store: str
     fencing: Fencing
@@ -105,14 +119,14 @@ class Capabilities:
     notes: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def values(self) -> dict[str, Ordered]:
-        """Capability -> value, in the order of the table."""
+        """Return the guarantee level of each capability, by name."""
         return {name: getattr(self, name) for name in NAMES}
 
 
 NAMES: Final = tuple(
     each.name for each in fields(Capabilities) if each.name not in ("store", "notes")
 )
-"""The capabilities, as they are named in `require` and in the table."""
+"""The capability names that `require` accepts."""
 
 _KINDS: Final[dict[str, type[Ordered]]] = {
     "fencing": Fencing,
@@ -244,19 +258,19 @@ REDIS_PORT: Final = Capabilities(
     waiting=Waiting.POLLING,
     calls=Calls.LOCKS,
     notes={
-        "fencing": "The command `FENCE key value` tells the token of a lock.",
+        "fencing": "The command `FENCE key value` returns the token of a lock.",
         "durability": "A majority writes each change to disk (fdatasync) before it is acknowledged.",
-        "fairness": "As the client waits: most ask again until the lock is free.",
+        "fairness": "Depends on the client library; most poll until the lock is free.",
     },
 )
-"""What clients of Redis get from a cluster. It is not in `ALL`, because `connect` takes the cluster's HTTP address."""
+"""The guarantees of a cluster's Redis-compatible port. It is not in `ALL`, because `connect` uses the HTTP address."""
 
 ALL: Final = (MEMORY, MEMORY_WITH_FILE, SQLITE, POSTGRESQL, REDIS, CLUSTER)
-"""In the order in which people usually outgrow them."""
+"""The guarantees of every store that `connect` accepts, from in-process to cluster."""
 
 
 def parse_requirements(require: str | Sequence[str]) -> dict[str, Ordered]:
-    """`"fencing=global, clock=steady"`, or a sequence of such pairs -> capability -> the weakest value that will do.
+    """Parse requirements such as `"fencing=global, clock=steady"` into the minimum level of each capability.
 
     Raises `ValueError` for a capability or a value that does not exist.
     """
@@ -267,18 +281,18 @@ def parse_requirements(require: str | Sequence[str]) -> dict[str, Ordered]:
         kind = _KINDS.get(name)
         if kind is None or not equals:
             raise ValueError(
-                f"a requirement is capability=value with one of {', '.join(NAMES)}; not {part!r}"
+                f"invalid requirement {part!r}; write capability=value with one of {', '.join(NAMES)}"
             )
         try:
             wanted[name] = kind(value)
         except ValueError:
             known = ", ".join(str(each.value) for each in kind)
-            raise ValueError(f"{name} is one of {known}; not {value!r}") from None
+            raise ValueError(f"{name} must be one of {known}; not {value!r}") from None
     return wanted
 
 
 def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
-    """Raises `Unsuitable`, in a sentence, if the store promises less; `ValueError` as `parse_requirements`."""
+    """Raise `Unsuitable` if a store does not meet the requirements, or `ValueError` if they are malformed."""
     has = capabilities.values()
     for name, least in parse_requirements(require).items():
         if has[name].strength < least.strength:
@@ -292,12 +306,12 @@ def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
 
 
 def meeting(name: str, least: Ordered) -> tuple[Capabilities, ...]:
-    """The stores that promise at least this."""
+    """Return the stores whose capability `name` is at least at level `least`."""
     return tuple(each for each in ALL if each.values()[name].strength >= least.strength)
 
 
 def as_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
-    """A table: the first row names the stores, then one row for each capability."""
+    """Return a comparison table with a header row of store names and one row per capability."""
     columns = list(stores)
     rows = [["", *(each.store for each in columns)]]
     rows += [[name, *(str(each.values()[name].value) for each in columns)] for name in NAMES]
@@ -305,17 +319,17 @@ def as_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
 
 
 def as_markdown() -> str:
-    """The whole of `docs/reference/capabilities.md`."""
+    """Render the page docs/reference/capabilities.md."""
     head, *rows = as_rows(ALL)
     lines = [
-        "# What each store can promise",
+        "# Store guarantees",
         "",
-        "<!-- Made by `python -m holdfast.stores.capabilities`; a test fails when it is not current. -->",
+        "<!-- Generated by `python -m holdfast.stores.capabilities`; a test fails when it is out of date. -->",
         "",
         "The address in `connect` selects the store of the locks. The stores differ in what they guarantee. A "
         "guarantee holds after a",
         'crash and a restart of the store. `connect(..., require="fencing=global")` refuses a store that guarantees less.',
-        "`holdfast capabilities URL` shows one store. [Tests with crashes](testing.md#what-you-use-today) measure the effects.",
+        "`holdfast capabilities URL` shows one store. [Crash tests](../internals/testing.md) measure the effects.",
         "",
         "| " + " | ".join(["capability", *head[1:]]) + " |",
         "| " + " | ".join("---" for _ in head) + " |",
@@ -366,7 +380,7 @@ cannot damage a record. They are granted keys that are done or in doubt. |
 
 _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     "fencing": (
-        "`none`: there are no tokens that rise",
+        "`none`: no fencing tokens",
         "`until_loss`: tokens rise over all keys, but may repeat after the store has lost data",
         "`per_key`: tokens always rise for each key",
         "`global`: tokens always rise over all keys",
@@ -404,4 +418,4 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
 }
 
 if __name__ == "__main__":
-    print(as_markdown(), end="")  # noqa: T201 - a program: `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`
+    print(as_markdown(), end="")  # noqa: T201 - the output is the generated page

@@ -1,8 +1,7 @@
-"""The next fence of a store, above those that it has lost: its file was removed, it restarted empty, or a copy without the last
-grants took over.
+"""Clock-based fencing tokens, which keep increasing after a store loses data.
 
-Rule: a fence is one more than the previous one, and never below the store's own clock. A counter that starts at 1 again does
-harm:
+Invariant: a fence is one more than the previous one, and never below the store's own clock. A counter that starts at 1 again
+does harm:
 
     time 0  a worker holds a lock with fence 41, and the store loses its data
     time 1  the next worker gets the same lock with fence 1: the resource refuses it, and still accepts the writes of the first one
@@ -18,20 +17,23 @@ from __future__ import annotations
 from typing import Final
 
 FENCES_PER_MS: Final = 10
-"""Only a store that grants more than 10,000 locks a second, without a pause, gets ahead of its clock. A finer unit would not fit:
-the JSON of older Redis servers keeps 14 digits, which is what a fence has until the year 2286."""
+"""The number of fencing tokens per millisecond of the store's clock.
+
+A store outruns its clock only above a sustained 10,000 grants per second. A finer unit would not fit: the JSON of older Redis
+servers keeps 14 digits, which this unit needs until the year 2286.
+"""
 
 
 def first_fence(wall_ms: int) -> int:
-    """The first fence of a store without a counter. `wall_ms`: its clock, in milliseconds since 1970."""
+    """Return the first fencing token of an empty store, given its clock in Unix milliseconds."""
     return wall_ms * FENCES_PER_MS
 
 
 FOLLOWS_CLOCK_FROM: Final = first_fence(1_577_836_800_000)
-"""A counter that has come so far (the clock of 2020) follows the clock; one below it is of an earlier version."""
+"""The token (the clock value of 2020) from which a counter follows the clock. Lower counters are from older versions."""
 
 
 def next_fence(last: int, wall_ms: int, floor: int = 0) -> int:
-    """The fence after `last`, the highest that the store remembers; 0: it remembers none. Above `floor` in any case."""
+    """Return the next fencing token above both `last` (0 for an empty store) and `floor`."""
     follows_clock = last == 0 or last >= FOLLOWS_CLOCK_FROM
     return max(last + 1, floor + 1, first_fence(wall_ms) if follows_clock else 0)

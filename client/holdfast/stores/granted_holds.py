@@ -1,4 +1,4 @@
-"""The locks that the sessions of one client were granted, so that a renewal detects a hold that the store has lost.
+"""Client-side tracking of granted locks, so that a renewal can detect holds that the store has lost.
 
     time 0  a worker is granted a lock; then a standby without this grant becomes the primary, or an older copy of the file returns
     time 1  the worker's session is older than that, so it still exists and is renewed; the lock is free, and another worker gets it
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     from holdfast.stores.base import Granted
 
 SESSIONS_MAX: Final = 1_000
-"""A client has one, and one more for each bounded hold. Those that it gave up are never used again."""
+"""The maximum number of sessions tracked. A client has one, plus one per time-limited hold."""
 
 
 class GrantedHolds:
-    """Safe to use from any thread."""
+    """A thread-safe record of the locks that a client believes it holds, by session."""
 
     def __init__(self) -> None:
         self._sessions: dict[str, dict[int, Granted]] = {}
         self._gate = threading.Lock()
 
     def add(self, session: str, request_id: int, granted: Granted) -> None:
-        """The answer to an acquire."""
+        """Start tracking a granted lock."""
         with self._gate:
             holds = self._sessions.setdefault(session, {})
             holds[request_id] = granted
@@ -41,27 +41,27 @@ class GrantedHolds:
                 del self._sessions[next(iter(self._sessions))]
 
     def released(self, session: str, token: int) -> None:
-        """Before its release is sent."""
+        """Stop tracking a hold. Call this before sending its release."""
         with self._gate:
             holds = self._sessions.get(session, {})
             for request_id in [each for each, held in holds.items() if held.token == token]:
                 del holds[request_id]
 
     def cancelled(self, session: str, request_id: int) -> None:
-        """Before its cancellation is sent."""
+        """Stop tracking the hold of a request. Call this before sending its cancellation."""
         with self._gate:
             self._sessions.get(session, {}).pop(request_id, None)
 
     def ended(self, session: str) -> None:
-        """Before the session is closed, and when it is found to have ended."""
+        """Stop tracking all holds of a session that is about to close or has ended."""
         with self._gate:
             self._sessions.pop(session, None)
 
     def of(self, session: str) -> dict[int, tuple[str, ...]]:
-        """Token -> keys."""
+        """Return the keys of each tracked hold of a session, by token."""
         with self._gate:
             return {each.token: each.keys for each in self._sessions.get(session, {}).values()}
 
     def still_held(self, session: str, missing: Iterable[int]) -> set[int]:
-        """Those of the tokens that were not given back meanwhile."""
+        """Return the tokens in `missing` that the client has not released in the meantime."""
         return set(missing) & self.of(session).keys()

@@ -1,4 +1,4 @@
-"""The parsed address of a store (`holdfast.stores.address` parses it). Values only: every store may import this module."""
+"""Value types for a parsed store address, which every store may import."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Direct:
-    """A PostgreSQL behind its pooler. None: as in the address."""
+    """The address of the PostgreSQL server behind a pooler. Fields that are None default to those of the main address."""
 
     host: str
     port: int | None = None
@@ -21,8 +21,11 @@ class Direct:
 
 @dataclass(frozen=True, slots=True)
 class StoreAddress:
-    """A store, and where it is. `shown`: the address without its password. `fence_floor`: every fence that is granted from now on
-    is above it. `direct`: where waiters listen, if the address leads to a pooler."""
+    """The parsed address and options of a store.
+
+    `shown` is the address with passwords masked. All new fencing tokens exceed `fence_floor`. `direct` is where waiters listen
+    if `url` leads to a pooler.
+    """
 
     url: str = field(repr=False)
     shown: str
@@ -32,6 +35,6 @@ class StoreAddress:
 
 
 def memory_file(url: str) -> Path | None:
-    """The file of `memory:///path/to/file`; None for a store that only lives in memory."""
+    """Return the path in `memory:///path/to/file`, or None if the address has no file."""
     rest = url.partition("://")[2]
     return Path(rest) if rest.startswith("/") and rest != "/" else None

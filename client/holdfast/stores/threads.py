@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LINE_MAX: Final = 1_000
-"""As many acquires as the HTTP transport has connections for."""
+"""The maximum number of queued store calls, which matches the connection limit of the HTTP transport."""
 
 
 class Threads:
-    """`await threads.run(work)` on one of `count` threads, which are started with the first call."""
+    """A bounded pool of lazily started threads whose results are awaited on an event loop."""
 
     def __init__(self, name: str, count: int, at_end: Callable[[], object]) -> None:
-        """`at_end`: called once after `close`, on the last thread when it ends (or at once, if none was ever needed)."""
+        """Create the pool. After `close`, the last thread to exit calls `at_end`; without threads, `close` calls it."""
         self._name = name
         self._count = count
         self._at_end = at_end
@@ -40,11 +40,11 @@ class Threads:
         self._is_closed = False
 
     async def run(self, work: Callable[[], T]) -> T:
-        """What comes of `work`. Raises what it raises; `Refusal` when the line is full; `ClientClosed`."""
+        """Run `work` on a pool thread and return its result. A full queue raises `Refusal`, a closed pool `ClientClosed`."""
         return await self.submit(work)
 
     def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue `work` and return its future. Raises `Refusal` if the queue is full, and `ClientClosed`."""
+        """Queue `work` and return its future. A full queue raises `Refusal`, a closed pool `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         if self._started < self._count:
@@ -61,7 +61,7 @@ class Threads:
         return done
 
     def close(self) -> None:
-        """The threads end after what is in the line. Does not wait for them."""
+        """Let the threads exit after the queued work, without waiting for them."""
         if not self._is_closed:
             self._is_closed = True
             if self._started == 0:
@@ -69,7 +69,7 @@ class Threads:
             for _ in range(self._started):
                 try:
                     self._line.put_nowait(None)
-                except queue.Full:  # hung threads behind a full line: they die with the process
+                except queue.Full:  # the threads are hung and will die with the process
                     return
 
     def _serve(self) -> None:

@@ -1,11 +1,10 @@
-"""How an acquire waits for its turn in a store that cannot call back: a message wakes it, or it polls.
+"""Waiting for a lock in a SQL or Redis store, by notification and polling.
 
-Rules:
-* Messages only save time. A waiter also checks the store when the holder's lease would end, when its own wait ends, and at
-  growing, jittered intervals. So a lost message costs a delay and never a lock.
-* Something may happen between the request and the subscription to messages, so the waiter checks once more after subscribing.
-* A waiter keeps no connection or transaction open in the store.
-It knows no store; `look` is one short transaction, or one script.
+Invariants:
+* Notifications are only an optimization. A waiter also polls when the holder's lease or its own wait ends, and with jittered
+  backoff, so a lost notification causes only a delay.
+* A waiter polls once after subscribing, since the lock may have been released before then.
+* A waiter keeps no connection or transaction open.
 """
 
 from __future__ import annotations
@@ -22,23 +21,27 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 POLL_FIRST_SECONDS: Final = 0.02
-"""The first poll: short jobs release their locks soon."""
+"""The delay before a waiter's first poll, which is short because many locks are held briefly."""
 POLL_MAX_SECONDS: Final = 0.5
-"""Between looks of one that polls and is far behind."""
+"""The longest polling interval of a waiter that gets no notifications."""
 POLL_NEXT_SECONDS: Final = 0.05
-"""Between looks of the first in the queue, which is what a hand-over costs at most without messages; the second looks half as
-often, and so on. So 100 waiters make 200 looks a second and not 2,000."""
+"""The polling interval per queue position, which bounds the hand-over delay without notifications.
+
+The second waiter polls half as often as the first, and so on, so 100 waiters poll 200 times a second rather than 2,000.
+"""
 POLL_PUSHED_SECONDS: Final = 5.0
-"""Between two polls of a waiter that also gets messages: only for lost messages."""
+"""The polling interval of a waiter that gets notifications, as a fallback for lost ones."""
 AFTER_SECONDS: Final = 0.002
-"""After a lease's end, so that the look falls behind it and not just before."""
+"""The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
 
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """It stands in the queue. `number`: its name in messages. `blocked_ms`: when the first of those before it would end by its
-    lease, which nobody tells; None: nobody is before it whose end is known. `before`: how many wait before it, if that
-    is known."""
+    """The state of an acquire that is waiting in a store's queue.
+
+    `number` identifies the waiter in notifications. `blocked_ms` is the time until the first blocker expires, which triggers no
+    notification. `before` counts the waiters ahead. The last two are None if unknown.
+    """
 
     number: int
     wait_left_ms: int
@@ -48,19 +51,19 @@ class Queued:
 
 @dataclass(slots=True)
 class Wakes:
-    """The waiters of one client: by number for messages, by request for repeats."""
+    """The wake-up events of one client's waiters, by waiter number for notifications and by request id for retries."""
 
     by_number: dict[int, asyncio.Event] = field(default_factory=dict)
     by_request: dict[tuple[str, int], asyncio.Event] = field(default_factory=dict)
 
     def wake(self, number: int) -> None:
-        """It may be this one's turn. Unknown numbers are others' waiters."""
+        """Wake the waiter with this number, if it belongs to this client."""
         event = self.by_number.get(number)
         if event is not None:
             event.set()
 
     def wake_all(self) -> None:
-        """Messages may have been lost, or have stopped."""
+        """Wake all waiters so that they poll, because notifications may have been lost."""
         for event in self.by_number.values():
             event.set()
 
@@ -74,8 +77,11 @@ async def decided(
     clock: Clock,
     draw: Callable[[], float],
 ) -> Granted:
-    """The decision on `ask`. `look(first)` asks the store (`first`: it may enqueue, or extend the wait); `ready` returns when
-    messages are being received, False if there are none. Raises what `look` raises; `Refusal` when a repeat has taken over."""
+    """Poll a store until an acquire is granted, sleeping between polls until notified or due.
+
+    `look(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. `ready` returns
+    whether notifications are available. Errors of `look` propagate, and `Refusal` is raised if a retry takes over the wait.
+    """
     outcome = await look(True)
     if isinstance(outcome, Granted):
         return outcome
@@ -87,7 +93,7 @@ async def decided(
     try:
         is_pushed = await ready()
         if is_pushed:
-            event.set()  # look once more: it may have happened before messages were received
+            event.set()  # poll again, in case of a release before the subscription
         pause = POLL_FIRST_SECONDS
         while True:
             if outcome.before is not None:
@@ -112,7 +118,7 @@ async def decided(
 
 
 async def event_or_time(event: asyncio.Event, clock: Clock, instant: float) -> None:
-    """Return when the event is set, or at `instant`."""
+    """Wait until `event` is set or the clock reaches `instant`."""
     if event.is_set():
         return
     waiting = asyncio.ensure_future(event.wait())

@@ -1,1 +1,1 @@
-"""The store on a Redis server."""
+"""The Redis lock store."""

@@ -1,4 +1,4 @@
-"""Connections to a Redis, with every version of redis-py from 5.2 on, and what an error of the server means for a script.
+"""Redis connection handling for redis-py 5.2 and later, and classification of server errors.
 
 Rules:
 * The retries of the library are switched off. The client decides what may be retried, under the request id.
@@ -26,33 +26,33 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS: Final = 2.0
 ANSWER_SECONDS: Final = 5.0
-"""A script takes microseconds; a server that is silent for so long is frozen or cut off."""
+"""The Redis response timeout. Scripts take microseconds, so reaching it means a frozen or unreachable server."""
 CONNECTIONS_MAX: Final = 64
-"""Per client. A script has its connection for one round trip; more at once would only stand in line inside the server."""
+"""The maximum number of Redis connections per client. More would only queue inside the server."""
 
 CAUSES: Final[Mapping[str, str]] = {
     # Found at a script's first write, and at no later one: `scriptVerifyWriteCommandAllow` and `scriptVerifyOOM` of Redis 7 and
     # later; before that the role, the disk and the memory are judged once for a script.
-    "READONLY": "it is a read-only replica; the address must lead to the primary",
-    "OOM": "it is out of memory; free some, or raise maxmemory",
-    "NOREPLICAS": "it has fewer replicas than min-replicas-to-write demands",
-    "MISCONF": "it cannot save to its disk",
+    "READONLY": "Redis is a read-only replica; use the address of the primary",
+    "OOM": "Redis is out of memory; free some, or raise maxmemory",
+    "NOREPLICAS": "Redis has fewer replicas than min-replicas-to-write requires",
+    "MISCONF": "Redis cannot save to its disk",
     # Found before a command of any kind is run (`processCommand`).
-    "LOADING": "it is still loading its data",
-    "BUSY": "a script of another client keeps it busy (SCRIPT KILL ends that)",
-    "MASTERDOWN": "it is a replica that has lost its primary",
+    "LOADING": "Redis is still loading its data",
+    "BUSY": "Redis is busy with another client's script; SCRIPT KILL ends it",
+    "MASTERDOWN": "Redis is a replica that has lost its primary",
     # Found when the node looks for the slot of the keys, before the script runs.
-    "CLUSTERDOWN": "its cluster is down",
-    "TRYAGAIN": "its cluster is moving these keys",
-    "MOVED": "another node of its cluster has these keys; the address must lead to that one",
-    "ASK": "its cluster is moving these keys",
-    "CROSSSLOT": "it does not take the keys of one hash tag for one slot",
+    "CLUSTERDOWN": "the Redis cluster is down",
+    "TRYAGAIN": "the Redis cluster is moving these keys",
+    "MOVED": "another node of the Redis cluster has these keys; use its address",
+    "ASK": "the Redis cluster is moving these keys",
+    "CROSSSLOT": "Redis does not map keys with the same hash tag to one slot",
 }
-"""What a server says instead of doing anything -> why, and what to do."""
+"""The explanation of each Redis error code that guarantees that a script had no effect."""
 NO_CREDENTIAL: Final = frozenset({"NOAUTH", "WRONGPASS"})
 NO_RIGHT: Final = "NOPERM"
 REFUSED: Final = "ERR"
-"""Whatever else a server may say of a script's first write."""
+"""The code for any other Redis error at a script's first write."""
 
 _CODE: Final = re.compile(r"\b(" + "|".join((*CAUSES, *sorted(NO_CREDENTIAL), NO_RIGHT)) + r")\b")
 _NO_RIGHT: Final = re.compile(r"\bACL\b|user executing the script")
@@ -70,11 +70,11 @@ _CODES_BY_TYPE: Final[Mapping[type[exceptions.RedisError], str]] = {
     exceptions.AuthenticationWrongNumberOfArgsError: "WRONGPASS",
     exceptions.NoPermissionError: "NOPERM",
 }
-"""The library takes the code off the message where it has a type of its own, and has more of them from version to version."""
+"""The Redis error code of each redis-py exception type, since the library strips the code from their messages."""
 
 
 class TurnedDown(Exception):
-    """The server did nothing, and said why. `code`: of `CAUSES`, or of a credential."""
+    """Redis rejected a command without executing it. `code` is the Redis error code."""
 
     def __init__(self, code: str, told: str) -> None:
         super().__init__(told)
@@ -83,7 +83,7 @@ class TurnedDown(Exception):
 
 
 def pool_of(url: str) -> ConnectionPool:
-    """Connects to nothing yet. What the address says of a setting counts."""
+    """Create a lazy Redis connection pool. Settings in the URL override the defaults."""
     settings: dict[str, Any] = {}
     if url.startswith("rediss:"):
         # Before 6.0 the library checks the host name only on request, and cannot without a certificate.
@@ -101,10 +101,10 @@ def pool_of(url: str) -> ConnectionPool:
 
 
 async def connected(pool: ConnectionPool) -> Any:
-    """A connection that is ready; `pool.release` takes it back. Raises `TurnedDown`, and what the library raises.
+    """Take a ready connection from the pool. The caller returns it with `pool.release`.
 
-    In these two steps, which all versions share: `get_connection` wants a command before 5.3, and warns of one from then on. It
-    also leaves a connection that was cancelled while it logged in to the next caller, as if it were ready.
+    This avoids `get_connection`, which needs a command name before redis-py 5.3 and warns about one afterwards, and which
+    reuses a connection that was cancelled during login. It raises `TurnedDown` or the library's errors.
     """
     connection = pool.get_available_connection()  # type: ignore[no-untyped-call]
     try:
@@ -119,7 +119,7 @@ async def connected(pool: ConnectionPool) -> Any:
 
 
 def not_reached(shown: str, error: Exception) -> NotSent:
-    """No connection came about. A certificate that is not accepted will not be in a moment, either."""
+    """Build the `NotSent` error for a failed connection. A rejected certificate makes the error permanent."""
     causes: list[BaseException] = [error]
     while (behind := causes[-1].__cause__ or causes[-1].__context__) is not None:
         causes.append(behind)
@@ -128,7 +128,7 @@ def not_reached(shown: str, error: Exception) -> NotSent:
 
 
 def turned_down(error: exceptions.RedisError) -> TurnedDown | None:
-    """What an error that answers a script means; None: it may have come after a write."""
+    """Return a definite rejection for a script's error, or None if the script may already have written."""
     if "user_script" in str(error) or "script:" in str(error):
         return None
     code = _code_of(error)
@@ -136,13 +136,13 @@ def turned_down(error: exceptions.RedisError) -> TurnedDown | None:
 
 
 def at_first_write(told: str) -> TurnedDown:
-    """What a script was told at its first write. Nothing was done, whatever it is."""
+    """Parse the error of a script's first write, which guarantees that the script had no effect."""
     found = _CODE.search(told)
     if found is None:
         return TurnedDown(NO_RIGHT if _NO_RIGHT.search(told) else REFUSED, told.strip())
     return TurnedDown(
         found[1], told[found.start() :].strip()
-    )  # before it stands a line number of the script
+    )  # drop the line number prefix
 
 
 def _code_of(error: exceptions.RedisError) -> str | None:

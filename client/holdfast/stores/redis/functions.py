@@ -1,5 +1,4 @@
-"""The Lua at the start of every script of the store on Redis: its first write, sessions, holds and queues. `redis_scripts.py` has
-the calls.
+"""The Lua prelude shared by all Redis scripts: a probing first write, and helpers for sessions, holds and queues.
 
 Rules:
 * A script takes effect as a whole or not at all. If the server refuses writes for reasons of its own (a replica, too few
@@ -21,9 +20,9 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 
 PREFIX: Final = "{holdfast}:"
-"""The braces make all keys one slot, so that it also runs on one primary of a Redis Cluster."""
+"""The prefix of all Redis keys. Its hash tag puts them in one slot, so that scripts also work on a Redis Cluster."""
 EXPIRIES_A_SCRIPT: Final = 16
-"""Sessions that one script ends on the side: a mass death is spread over many calls."""
+"""The maximum number of expired sessions that one script cleans up, which spreads a mass expiry over many calls."""
 
 _FIRST_WRITE: Final = """
 local P = KEYS[1]

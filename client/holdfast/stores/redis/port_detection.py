@@ -1,4 +1,4 @@
-"""Tells a Redis from the port of a Holdfast cluster that serves clients of Redis: both have addresses with `redis://`."""
+"""Detection of whether a `redis://` address is a real Redis or the Redis-compatible port of a Holdfast cluster."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool
 
 VERSION: Final = "holdfast_version:"
-"""What begins the line of INFO that a Redis does not have."""
+"""The prefix of the INFO line that only a Holdfast node returns."""
 
 
 async def version_behind(url: str) -> str | None:
-    """The version of the Holdfast node at `url`; None: it is a Redis. Raises `ConnectionError`, in a sentence."""
+    """Return the Holdfast version at a Redis URL, or None for a real Redis. Raise `ConnectionError` if unreachable."""
     pool = pool_of(url)
     try:
         return await _version(pool)
@@ -27,7 +27,7 @@ async def version_behind(url: str) -> str | None:
 
 
 async def is_port_of_a_cluster(pool: ConnectionPool) -> bool:
-    """False, too, if it does not answer."""
+    """Return whether the server responds as the Redis-compatible port of a Holdfast node."""
     try:
         return await _version(pool) is not None
     except (TurnedDown, RedisError, OSError):

@@ -1,4 +1,4 @@
-"""The Lua scripts of the store on Redis: ONE for each call, so each call happens at once and as a whole, or not at all.
+"""The Lua scripts of the Redis store: one per call, which makes each call atomic.
 
 Keys of the database, all under one prefix with one hash tag (`P`):
 

@@ -1,4 +1,4 @@
-"""The store on Redis: one primary, and one Lua script for each call (`redis_scripts.py`).
+"""A lock store on a single Redis primary.
 
 Rules:
 * No connection: `NotSent`. If the connection fails after a script was sent: `NoAnswer`, because it may have run. If the server
@@ -65,15 +65,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 2.0
-"""For calls that are under way when the client is closed."""
+"""How long closing the store waits for in-flight calls."""
 AGAIN_SECONDS: Final = 1.0
-"""Between attempts to subscribe; meanwhile the waiters poll."""
+"""The delay between attempts to subscribe to wake-up notifications. Waiters poll in the meantime."""
 LISTEN_SECONDS: Final = ANSWER_SECONDS / 2
-"""For one message. Below the time after which the library takes a silent connection for a broken one."""
+"""The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
 HOLDS_A_SCRIPT: Final = 500
-"""Holds that one renewal checks in one script. That takes a millisecond, in which the server serves no other client."""
+"""The number of holds that a renewal verifies per script, which blocks Redis for about a millisecond."""
 WAITER_AGAIN_MS: Final = 500
-"""The pause of a waiter after the server could not be reached."""
+"""A waiter's retry delay after Redis was unreachable."""
 
 EVICTS: Final = (
     "{} may evict locks while they are held: its maxmemory-policy is {}. Set it to noeviction (CONFIG SET maxmemory-policy "
@@ -84,12 +84,10 @@ OF_A_CLUSTER: Final = (
     "http://host:7601: these are the same locks."
 )
 UNSEEN: Final = (
-    "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction: a lock that is evicted is lost at its next "
-    "renewal. With the right to the command INFO this is checked."
+    "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction, or locks may be evicted. Allow the " "INFO command to have this checked automatically."
 )
 OLD_FENCES: Final = (
-    "the fences of %s are those of an earlier version (at %d), and may repeat after a failover. When all that keeps a fence takes "
-    "64 bits, write ?fence_floor=%d behind the address."
+    "%s uses the fencing token counter of an earlier version (at %d), which may repeat after a failover. Once all your " "token columns hold 64 bits, append ?fence_floor=%d to the address."
 )
 
 _SHA: Final = {
@@ -99,7 +97,7 @@ _SHA: Final = {
 
 
 class RedisStore:
-    """One client's way to the server. Use it on one event loop."""
+    """The Redis implementation of `Store`, for one client on one event loop."""
 
     def __init__(
         self,
@@ -110,14 +108,14 @@ class RedisStore:
         *,
         fence_floor: int = 0,
     ) -> None:
-        """Connects to nothing yet. Every fence that it gives is above `fence_floor`."""
+        """Create the store without connecting. All fencing tokens that it issues exceed `fence_floor`."""
         self.name: str = "redis"
         self._shown = shown
         self._clock = clock
         self._draw = draw
         self._fence_floor = fence_floor
         self._pool = pool_of(url)
-        self._free = asyncio.Semaphore(CONNECTIONS_MAX - 1)  # one listens
+        self._free = asyncio.Semaphore(CONNECTIONS_MAX - 1)  # one is reserved for pub/sub
         self._has_looked = False
         self._granted = GrantedHolds()
         self._wakes = Wakes()
@@ -127,12 +125,16 @@ class RedisStore:
         self._is_closed = False
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
-        """Raises `Unsuitable`, besides: the server may evict the locks, or is no Redis."""
+        """Open a session and return the milliseconds left of its lease.
+
+        Raises:
+            Unsuitable: The server may evict locks, or is a Holdfast node rather than a Redis.
+        """
         looks, self._has_looked = not self._has_looked, True
         try:
             found = await self._call("open", session, ttl_ms, owner or "", int(looks))
         except NoAnswer as error:
-            # Our scripts are more than a cluster's port for clients of Redis understands.
+            # A Holdfast node's Redis port cannot run these scripts.
             if await is_port_of_a_cluster(self._pool):
                 raise Unsuitable(OF_A_CLUSTER.format(self._shown)) from error
             raise
@@ -146,6 +148,7 @@ class RedisStore:
         return int(found["left"])
 
     async def renew(self, session: str) -> int:
+        """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
         tokens = list(self._granted.of(session))
         missing: list[int] = []
         for first in range(0, len(tokens) or 1, HOLDS_A_SCRIPT):
@@ -153,15 +156,17 @@ class RedisStore:
             missing += map(int, found["missing"])
         if lost := self._granted.still_held(session, missing):
             self._granted.ended(session)
-            log.warning("%s has lost %d holds of this session, which ends", self._shown, len(lost))
+            log.warning("%s has lost %d holds; treating the session as expired", self._shown, len(lost))
             raise session_gone("expired")
         return int(found["left"])
 
     async def close(self, session: str) -> list[int]:
+        """Close a session and return the tokens that were released."""
         self._granted.ended(session)
         return [int(each) for each in (await self._call("close", session))["released"]]
 
     async def acquire(self, ask: Ask) -> Granted:
+        """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
         is_queued = (ask.session, ask.request_id) in self._wakes.by_request
         number, ends_at = 0, 0.0
 
@@ -185,11 +190,11 @@ class RedisStore:
                     raise
                 if (
                     first and is_queued
-                ):  # an older call of this request waits: this is not the end of it
+                ):  # an earlier call is still queued, so allow a retry
                     raise overloaded(str(error)) from error
                 if first:
                     raise
-                # It is still in the queue, and only this client can receive its grant.
+                # The request is still queued, and only this client can receive its grant.
                 left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
                 if left_ms <= 0:
                     raise waited_in_vain() from error
@@ -214,24 +219,30 @@ class RedisStore:
         return granted
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
+        """Release a hold, recording the outcome of its work if given."""
         self._granted.released(session, token)
         await self._call("release", session, token, outcome or "")
 
     async def cancel(self, session: str, request_id: int) -> int | None:
+        """Cancel an acquire, and return the token if a hold was released."""
         self._granted.cancelled(session, request_id)
         released = (await self._call("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 
     async def read(self, key: str) -> LockView:
+        """Return the holder and waiters of one key."""
         return _view(await self._call("read", key))
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+        """Return up to `limit` keys that are held or waited for, sorted by key."""
         return [_view(each) for each in await self._call("list", prefix, after or "", limit)]
 
     async def time_ms(self) -> int:
+        """Return the Redis server's clock in Unix milliseconds."""
         return int((await self._call("time"))["now"])
 
     async def aclose(self) -> None:
+        """Stop the subscriber, wait briefly for in-flight calls, and close all connections."""
         self._is_closed = True
         if self._listening is not None:
             self._listening.cancel()
@@ -245,7 +256,7 @@ class RedisStore:
         await self._pool.disconnect()
 
     async def _call(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
-        """The result of the script. Raises as the module says."""
+        """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoAnswer` on failure."""
         try:
             found = await self._run(script, arguments)
         except TurnedDown as error:
@@ -271,7 +282,7 @@ class RedisStore:
                 if isinstance(found, dict) and "refused" in found:
                     raise at_first_write(found["refused"])
             except BaseException:
-                # An answer may still be on its way: the next call must not take it for its own.
+                # A response may still arrive, and the next call must not read it.
                 self._has_looked = False
                 await connection.disconnect(nowait=True)
                 raise
@@ -294,14 +305,14 @@ class RedisStore:
             raise NoAnswer(f"{self._shown}: {type(error).__name__}: {error}") from error
 
     def _refusal_of(self, error: TurnedDown) -> Refusal:
-        """Definite. Asking again at once would change nothing."""
+        """Convert a Redis rejection to a refusal that the client does not retry."""
         if error.code in NO_CREDENTIAL or error.code == NO_RIGHT:
             code = Code.FORBIDDEN if error.code == NO_RIGHT else Code.UNAUTHENTICATED
             return Refusal(code, f"{self._shown}: {error.told}")
-        cause = CAUSES.get(error.code, "it takes no write")
+        cause = CAUSES.get(error.code, "Redis rejects writes")
         return Refusal(Code.OVERLOADED, f"{cause} ({error.told})", lasting=True)
 
-    # -- messages
+    # -- wake-up notifications
 
     async def _ready(self) -> bool:
         if self._listening is None:
@@ -317,8 +328,8 @@ class RedisStore:
             except (RedisError, OSError, TimeoutError) as error:
                 broken = error
             if self._is_closed:
-                return  # a connection that breaks while this task is cancelled can hide the latter
-            log.warning("waiters poll, because the server cannot tell them: %s", broken)
+                return  # a connection error can mask this task's cancellation
+            log.warning("Redis pub/sub failed, so waiters poll instead: %s", broken)
             self._is_listening = False
             self._tried.set()
             self._wakes.wake_all()

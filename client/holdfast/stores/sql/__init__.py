@@ -1,4 +1,4 @@
-"""Locks as rows of a SQL database: PostgreSQL, or a SQLite file. Needs SQLAlchemy; only this package imports it.
+"""The PostgreSQL and SQLite lock store, built on SQLAlchemy.
 
 * `schema.py` has the tables, and `migration.py` adds the one for attempts and done records.
 * `transactions.py` (acquire, cancel), `endings.py` (release, complete, resolve) and `session_calls.py` implement each call as one

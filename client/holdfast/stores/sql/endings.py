@@ -1,6 +1,7 @@
-"""Release, complete and resolve: each inside one short transaction.
+"""The SQL transactions for release, complete and resolve.
 
-Rule: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on PostgreSQL:
+Invariant: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on
+PostgreSQL:
 
     time 0   complete takes its snapshot, in which the session is alive, and waits for the key's row
     time 1   the lease ends; resolve, which has that row, ends the session and stores the operator's result
@@ -34,7 +35,7 @@ SWEPT_PER_RECORD: Final = 8
 
 
 def release(connection: Connection, session: str, token: int, outcome: str | None = None) -> None:
-    """End a hold. A repeat succeeds and changes nothing."""
+    """Release a hold. A retry succeeds without effect."""
     if outcome is None:
         end = END_ONE[has_records(connection)]
         freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
@@ -158,11 +159,11 @@ def _attempt_of(connection: Connection, keys: Sequence[str], token: int) -> Row[
 
 
 def _repeat_complete(connection: Connection, session: str, token: int, done: Done) -> int:
-    """Answer a repeat like the first request, even if the session has ended since; refuse any other caller."""
+    """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
     record = records.read_completed(connection, session, token)
     if record is not None:
         if record.result != done.result.encode():
-            detail = "the work was completed with another result"
+            detail = "the work was already completed with a different result"
             raise Refusal(Code.CONFLICT, detail, field="result")
         return max(0, int(record.remaining_ms))
     ended = outcomes.how_ended(connection, session, token)

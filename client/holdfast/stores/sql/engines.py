@@ -1,4 +1,4 @@
-"""Engines for the two databases, for the store of locks and for the ledger.
+"""SQLAlchemy engines for PostgreSQL and SQLite, shared by the lock store and the ledger.
 
 Rules:
 * PostgreSQL. Text is UTF-8 whatever the encoding of the database. A read-only server is refused when connecting. If an open
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry
 
 READS: Final = "holdfast_reads"
-"""An execution option of ours: this transaction only reads."""
+"""The name of the execution option that marks a transaction as read-only."""
 READ_ONLY_STATE: Final = "25006"
-"""PostgreSQL: a write in a read-only transaction."""
+"""The PostgreSQL SQLSTATE for a write in a read-only transaction."""
 _FOR_THE_OPERATOR: Final = (
     "password authentication failed",
     "no password supplied",
@@ -45,19 +45,21 @@ _FOR_THE_OPERATOR: Final = (
     "certificate",
 )
 LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
-"""The drivers that take libpq's settings."""
+"""The database drivers that accept libpq connection parameters."""
 
 _OPENED: Final = "holdfast_opened"
 _REFUSED_COMMITS: Final = ("23", "40001", "40P01", "40002")
-"""SQLSTATEs of a COMMIT that was certainly rolled back. Not 40003, which says "unknown", and not 57P01: a server that is stopped
-while it waits for a standby has already committed."""
+"""The SQLSTATE prefixes of a COMMIT that was certainly rolled back.
+
+Not 40003, which says "unknown", and not 57P01: a server that is stopped while it waits for a standby has already committed.
+"""
 _SQLITE_BUSY: Final = 5
 _SQLITE_FULL: Final = 13
-"""SQLite: the transaction was still open, and leaving it rolled it back."""
+"""The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
 
 def postgres_arguments(url: URL, *, connect_seconds: int, silence_ms: int) -> dict[str, Any]:
-    """Arguments for the driver besides the URL. `silence_ms`: a server that acknowledges nothing for so long counts as lost."""
+    """Return the default libpq parameters that the URL does not override. `silence_ms` is the TCP user timeout."""
     if url.get_driver_name() not in LIBPQ:
         return {}
     arguments = {
@@ -73,8 +75,10 @@ def postgres_arguments(url: URL, *, connect_seconds: int, silence_ms: int) -> di
 
 
 def open_postgres(url: URL, arguments: dict[str, Any], **options: Any) -> Engine:
-    """`arguments`: those of `postgres_arguments`, and more. READ COMMITTED: what is read after a row was locked is what the one
-    before has committed. Locks and fences rely on it."""
+    """Create a PostgreSQL engine with the given driver arguments.
+
+    Locks and fences rely on READ COMMITTED: a read after locking a row sees what the previous lock holder committed.
+    """
     engine = create_engine(
         url,
         connect_args=arguments,
@@ -99,13 +103,15 @@ def open_sqlite(
     on_replaced: Callable[[], object] | None,
     **options: Any,
 ) -> Engine:
-    """`lock_ms`: how long a writer waits for the one before it. `refuse` makes the exception for a file that cannot be relied on.
+    """Create a SQLite engine that commits durably and detects a removed or replaced file.
 
-    `on_replaced` is called when the file that a connection has open was removed or replaced, and the one that is there now is
-    opened. None: then everything is refused from that moment on, because nothing may be written beside what is lost."""
+    `lock_ms` is the busy timeout, and `refuse` builds the exception for an unsafe file. If the file is replaced, the engine
+    calls `on_replaced` and opens the new file. If `on_replaced` is None, it refuses all further use, because data has been
+    lost.
+    """
     file = _file_of(url)
     if file is None:
-        options["pool_size"] = 1  # such a database belongs to its connection
+        options["pool_size"] = 1  # an in-memory database is private to its connection
     engine = create_engine(
         url,
         poolclass=QueuePool,
@@ -154,7 +160,7 @@ def _watch(
     @event.listens_for(engine, "connect")
     def on_connect(connection: DBAPIConnection, entry: ConnectionPoolEntry) -> None:
         cursor = connection.cursor()
-        cursor.execute("SELECT count(*) FROM sqlite_master")  # so that the files beside it exist
+        cursor.execute("SELECT count(*) FROM sqlite_master")  # creates the -wal and -shm files
         cursor.fetchall()
         cursor.close()
         beside = os.path.realpath(file)
@@ -174,7 +180,7 @@ def _watch(
 
 
 def _file_of(url: URL) -> str | None:
-    """None: the database is in memory. SQLite's own `file:` addresses have their path behind the scheme, percent-encoded."""
+    """Return the file path in a SQLite URL, decoding `file:` URIs, or None for an in-memory database."""
     name = url.database or ""
     if name in ("", ":memory:", "file::memory:") or url.query.get("mode") == "memory":
         return None
@@ -183,7 +189,7 @@ def _file_of(url: URL) -> str | None:
 
 
 def why_not_opened(url: URL) -> str | None:
-    """What somebody has to change before the file of a SQLite database can be used; None: nothing that can be seen from here."""
+    """Return why the SQLite file of a URL cannot be opened, or None if no cause is apparent."""
     file = _file_of(url) if url.get_backend_name() == "sqlite" else None
     return None if file is None else files.why_not_opened(file)
 
@@ -194,18 +200,18 @@ def _begin_sqlite(connection: Connection) -> None:
 
 
 def file_of(connection: Connection) -> files.Identity:
-    """The file that a connection of `open_sqlite` has open."""
+    """Return the inodes of the files that a SQLite connection has open."""
     identity: files.Identity = connection.info[_OPENED][0]
     return identity
 
 
 def state_of(error: DBAPIError) -> str:
-    """The SQLSTATE, or "" where the driver has none."""
+    """Return the SQLSTATE of a database error, or an empty string if the driver gives none."""
     return str(getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None) or "")
 
 
 def is_refused_commit(error: DBAPIError) -> bool:
-    """Whether a COMMIT that failed certainly took no effect."""
+    """Return whether a failed COMMIT was certainly rolled back."""
     if error.connection_invalidated:
         return False
     if getattr(error.orig, "sqlite_errorcode", None) in (_SQLITE_BUSY, _SQLITE_FULL):
@@ -214,14 +220,16 @@ def is_refused_commit(error: DBAPIError) -> bool:
 
 
 def is_for_the_operator(error: Exception) -> bool:
-    """Whether no connection comes about until somebody changes the address or the server. libpq has no code for it, only text; in
-    another language than English it is tried again until the caller's time is up."""
+    """Return whether a connection error is permanent until the address or the server's configuration changes.
+
+    libpq gives only text, so errors in languages other than English are retried until the caller times out.
+    """
     told = str(getattr(error, "orig", None) or error)
     return any(each in told for each in _FOR_THE_OPERATOR)
 
 
 def is_full(error: DBAPIError) -> bool:
-    """Whether the disk of the database is full: nothing took effect, and asking again does not help for now."""
+    """Return whether a database error means that the disk is full."""
     return (
         getattr(error.orig, "sqlite_errorcode", None) == _SQLITE_FULL or state_of(error) == "53100"
     )

@@ -1,8 +1,8 @@
-"""The rows of `holdfast_locks`: locks them, and reads and writes the last hold of each key.
+"""Access to the `holdfast_locks` table: row locking and the last hold of each key.
 
-Rule: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed, failed,
-resolved) replace the `session` of an ended hold. No release reads that column after the end, and every grant overwrites it, so
-the details need no DDL and cannot be mistaken for those of a later hold.
+Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed,
+failed, resolved) replace the `session` of an ended hold. No release reads that column after the end, and every grant overwrites
+it, so the details need no DDL and cannot be mistaken for those of a later hold.
 """
 
 from __future__ import annotations

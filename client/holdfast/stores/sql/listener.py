@@ -1,4 +1,4 @@
-"""LISTEN on PostgreSQL: a connection of the client that is opened with its first waiter, and receives the releases of others.
+"""A PostgreSQL LISTEN connection that wakes a client's waiters when locks are released.
 
 Rules:
 * It only wakes waiters. If it breaks, the waiters poll, and it is opened again.
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 AGAIN_SECONDS: Final = 1.0
-"""Between attempts to open it; meanwhile the waiters poll."""
+"""The delay between attempts to open the LISTEN connection. Waiters poll in the meantime."""
 
 
 class Listener:
-    """Made with the store, started by `ready`."""
+    """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
 
     def __init__(self, arguments: dict[str, Any], wakes: Wakes, clock: Clock) -> None:
-        """`arguments`: those of `psycopg.connect`."""
+        """Prepare a listener that connects with the given `psycopg.connect` arguments."""
         self._arguments = arguments
         self._wakes = wakes
         self._clock = clock
@@ -41,14 +41,14 @@ class Listener:
         self._is_listening = False
 
     async def ready(self) -> bool:
-        """Returns when messages are being received (True), or cannot be just now (False)."""
+        """Start listening if necessary, and return whether notifications are being received."""
         if self._task is None:
             self._task = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
         await self._tried.wait()
         return self._is_listening
 
     async def aclose(self) -> None:
-        """End it."""
+        """Stop listening and close the connection."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -58,19 +58,19 @@ class Listener:
             try:
                 if not await self._listen():
                     log.info(
-                        "waiters poll: behind a pooler add ?direct=host:port, the server's own address"
+                        "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the " "server's own address"
                     )
                     self._tried.set()
                     return
             except (psycopg.Error, OSError) as error:
-                log.warning("waiters poll, because the database cannot tell them: %s", error)
+                log.warning("PostgreSQL LISTEN failed, so waiters poll instead: %s", error)
             self._is_listening = False
             self._tried.set()
             self._wakes.wake_all()
             await self._clock.sleep_until(self._clock.now() + AGAIN_SECONDS)
 
     async def _listen(self) -> bool:
-        """Until the connection breaks. False: this is a pooler."""
+        """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
         connection = await psycopg.AsyncConnection.connect(**self._arguments, autocommit=True)
         async with connection:
             if not await _is_direct(connection):
@@ -78,7 +78,7 @@ class Listener:
             await connection.execute(f"LISTEN {CHANNEL}")
             self._is_listening = True
             self._tried.set()
-            self._wakes.wake_all()  # what was told before this is lost
+            self._wakes.wake_all()  # earlier notifications were missed
             async for message in connection.notifies():
                 if message.payload.isdecimal():
                     self._wakes.wake(int(message.payload))
@@ -86,6 +86,6 @@ class Listener:
 
 
 async def _is_direct(connection: psycopg.AsyncConnection[Any]) -> bool:
-    """Whether the process that speaks is the server's; a pooler makes up its id."""
+    """Return whether a connection bypasses any pooler, which would report a made-up backend process id."""
     asked = await connection.execute("SELECT pg_backend_pid()")
     return await asked.fetchone() == (connection.info.backend_pid,)

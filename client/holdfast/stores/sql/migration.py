@@ -1,4 +1,4 @@
-"""Adds the table `holdfast_records` to a database, and reports whether a connection can use it.
+"""The migration that adds the `holdfast_records` table, and checks for access to it.
 
 Rules:
 * The migration only adds a table and leaves the schema version alone, so earlier releases can keep sharing the database. They
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 _DDL_DENIED: Final = ("42501", "P0001")
-"""SQLSTATEs: insufficient privilege, and an exception raised by an event trigger."""
+"""The SQLSTATEs of denied DDL: insufficient privilege, or an exception from an event trigger."""
 _HAS_RECORDS: Final = "holdfast_has_records"
 
 _LOCKS_SCHEMA: Final = text(
@@ -46,7 +46,7 @@ _IS_USABLE: Final = text(
 
 
 def add_records(connection: Connection) -> None:
-    """Create the table if it is missing and the role may do so.
+    """Create the `holdfast_records` table if it is missing and the role is allowed to.
 
     Call this after `schema.create` in the same transaction, whose lock keeps concurrent clients out.
     """
@@ -68,7 +68,7 @@ def add_records(connection: Connection) -> None:
 
 
 def has_records(connection: Connection) -> bool:
-    """Return whether the connection can use the table. Only a positive answer is cached."""
+    """Return whether the connection can use the `holdfast_records` table. Only a positive result is cached."""
     if connection.dialect.name == "sqlite":
         return True
     if not connection.info.get(_HAS_RECORDS):
@@ -77,7 +77,7 @@ def has_records(connection: Connection) -> bool:
 
 
 def require_records(connection: Connection) -> None:
-    """Raise `Unsuitable` unless the connection can use the table."""
+    """Raise `Unsuitable` unless the connection can use the `holdfast_records` table."""
     if not has_records(connection):
         raise Unsuitable(
             f"once, complete, resolve and closures need the table {records.name}, which this PostgreSQL role cannot "

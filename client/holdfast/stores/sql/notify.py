@@ -1,4 +1,4 @@
-"""NOTIFY on PostgreSQL: a release wakes the first waiters of the key. `listener.py` is the other end."""
+"""PostgreSQL NOTIFY statements that wake the waiters of a key. `listener.py` receives them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 CHANNEL: Final = "holdfast"
-"""NOTIFY's; the message is the number of a waiter."""
+"""The LISTEN/NOTIFY channel. Each payload is the number of a waiter to wake."""
 
 _WAITERS: Final = (
     select(queue.c.number)

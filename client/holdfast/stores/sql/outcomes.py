@@ -1,6 +1,6 @@
-"""The outcome of each acquire, kept so that a repeated request gets the same one.
+"""Storage of acquire outcomes in SQL, so that a retried request gets the original response.
 
-Rule: a request id is executed once. The client says up to which id it will not ask again; older outcomes are deleted.
+Invariant: a request id is executed once. The client says up to which id it will not ask again; older outcomes are deleted.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
 SETTLE_EVERY: Final = 16
-"""Settled outcomes are deleted so many at a time: one statement for many acquires."""
+"""The number of acknowledged outcomes that are deleted together in one statement."""
 SETTLED_KEPT: Final = 100
-"""Outcomes that stay although they are settled, so that a repeated release is answered as the first one was."""
+"""The number of acknowledged outcomes retained to answer retried releases."""
 
 _INSERT: Final = insert(requests)
 _OF_HOLD: Final = and_(
@@ -46,13 +46,13 @@ _MARK_COMPLETED: Final = update(requests).where(_OF_HOLD).values(state="done")
 
 
 def known(connection: Connection, session: str, request_id: int) -> Row[Any]:
-    """The session, if it is alive, and the request if it was seen."""
+    """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
     return check_alive(connection.execute(KNOWN_AND_KEPT, names).first())
 
 
 def repeat(connection: Connection, ask: Ask, known: Row[Any]) -> Granted | None:
-    """The outcome of a request that was seen; None: it still waits."""
+    """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
     if known.fingerprint is not None and known.fingerprint != ask.fingerprint:
         raise request_conflict(OTHER_BODY)
     if known.state == "refused":
@@ -61,7 +61,7 @@ def repeat(connection: Connection, ask: Ask, known: Row[Any]) -> Granted | None:
         return None
     if known.state == "done":
         raise not_held("completed")
-    if known.state != "granted":  # it was settled, and forgotten, a moment ago
+    if known.state != "granted":  # acknowledged and deleted concurrently
         raise request_conflict(SETTLED)
     lasting = select(locks.c.key).where(
         locks.c.session == ask.session, locks.c.token == known.token, locks.c.ended.is_(None)
@@ -118,7 +118,7 @@ def how_ended(connection: Connection, session: str, token: int) -> str | None:
 
 
 def settle(connection: Connection, ask: Ask) -> None:
-    """Ids up to `settled` are never executed again; their outcomes go, but for the newest."""
+    """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     connection.execute(
         update(sessions)
         .where(sessions.c.id == ask.session, sessions.c.settled < ask.settled)
@@ -134,7 +134,7 @@ def settle(connection: Connection, ask: Ask) -> None:
 
 
 def remember(connection: Connection, ask: Ask, state: str, **values: Any) -> None:
-    """A new request. Raises SQLAlchemy's `IntegrityError` if a repeat was faster: then the whole is begun again."""
+    """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
     if ask.request_id - ask.settled > REQUESTS_REMEMBERED_MAX:
         raise too_many_requests()
     row = {
@@ -148,7 +148,7 @@ def remember(connection: Connection, ask: Ask, state: str, **values: Any) -> Non
 
 
 def update_kept(connection: Connection, ask: Ask, **values: Any) -> None:
-    """What became of a request that waited."""
+    """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)
         .where(requests.c.session == ask.session, requests.c.request_id == ask.request_id)
@@ -157,7 +157,7 @@ def update_kept(connection: Connection, ask: Ask, **values: Any) -> None:
 
 
 def text_of(refusal: Refusal) -> str:
-    """As it is kept."""
+    """Encode a refusal as JSON for storage."""
     kept = {"code": refusal.code.value, "detail": refusal.detail, **refusal.extra}
     if refusal.holders:
         kept["holders"] = [asdict(each) for each in refusal.holders]

@@ -1,5 +1,4 @@
-"""Detects whether a connection to PostgreSQL leads to the server itself, or to a pooler that changes the connection for each
-transaction.
+"""Support for transaction-mode PostgreSQL poolers such as PgBouncer.
 
 Rules:
 * The server sends every connection the id of its process, and a pooler invents one. So each new connection is asked once for the
@@ -29,7 +28,7 @@ _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000
 
 
 def settle(engine: Engine, settings: Mapping[str, str]) -> None:
-    """Make these settings on every connection of the engine."""
+    """Apply PostgreSQL settings per connection or, behind a pooler, per transaction."""
     values = ", ".join(f"('{name}', '{value}')" for name, value in settings.items())
 
     def set_all(is_local: bool) -> str:
@@ -61,10 +60,10 @@ def settle(engine: Engine, settings: Mapping[str, str]) -> None:
 
 
 def server_of(connection: Connection) -> int:
-    """The server that the transaction runs on: the microsecond in which it was started."""
+    """Return the PostgreSQL server's start time in microseconds, which changes on a restart or failover."""
     return int(connection.info[_SERVER])
 
 
 def is_pooled(connection: Connection) -> bool:
-    """Whether a pooler stands before the server."""
+    """Return whether the connection goes through a pooler."""
     return bool(connection.info[_POOLED])

@@ -1,4 +1,4 @@
-"""Reads locks for others to see: one key, or all that are in use."""
+"""Read-only SQL queries for the state of locks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
-    """What is known about these keys, in their order."""
+    """Return the holder, waiters and closure of each key, in the order given."""
     lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), is_alive())
     rows = connection.execute(
         select(locks, (sessions.c.deadline_ms - now_ms()).label("left_ms"))
@@ -75,7 +75,7 @@ def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
 
 
 def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: int) -> list[str]:
-    """Keys that are held or waited for, in order."""
+    """Return a sorted page of the keys that are held or waited for."""
 
     def those(column: ColumnElement[str]) -> list[ColumnElement[bool]]:
         wanted = [func.substr(column, 1, len(prefix)) == prefix] if prefix else []
@@ -98,5 +98,5 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
 
 
 def clock(connection: Connection) -> int:
-    """The database's clock."""
+    """Return the database's clock in Unix milliseconds."""
     return int(connection.execute(select(now_ms())).scalar_one())

@@ -96,7 +96,7 @@ def list_closures(
 
 
 def closure_of(record: Row[Any]) -> ClosedView:
-    """Describe a record whose hold has ended."""
+    """Convert the record of an ended hold to a view of a done or in-doubt key."""
     if record.expires_ms is not None:
         remaining_ms, result = max(0, record.remaining_ms), record.result.decode()
         return ClosedView(record.key, "done", record.token, "completed", remaining_ms, result)
@@ -105,7 +105,7 @@ def closure_of(record: Row[Any]) -> ClosedView:
 
 
 def refusal_for(ask: Ask, found: Mapping[str, Row[Any]], held: Collection[int]) -> Refusal | None:
-    """Return why the records refuse an acquire, or None. `held` has the tokens of the holds that last."""
+    """Return the refusal that a done record or attempt causes for an acquire, or None. `held` lists the active tokens."""
     for key in ask.keys:
         record = found.get(key)
         if record is None:

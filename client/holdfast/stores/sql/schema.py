@@ -1,4 +1,4 @@
-"""The tables, and how they are created.
+"""The table definitions of the SQL store, and their creation.
 
 Rules: they are created on first use, in one transaction for which concurrent clients wait. `holdfast_store` has the version; a
 library that does not know it refuses to continue. Instants are milliseconds by the clock of the DATABASE (`now_ms`), so that
@@ -38,15 +38,15 @@ if TYPE_CHECKING:
 
 VERSION: Final = 1
 FENCES_LOST_MAX: Final = 100_000
-"""Grants that a standby may lack when it takes over: those of minutes, and it takes milliseconds to count so far."""
+"""The number of tokens skipped after a failover or restart, to cover grants that a standby may lack."""
 CREATION_LOCK: Final = 0x686F6C64
-"""The name ("hold") of PostgreSQL's transaction-level lock for the creation of the tables; it ends with that transaction."""
+"""The id (ASCII "hold") of the PostgreSQL advisory transaction lock that serializes table creation."""
 
 metadata = MetaData()
 
 _KEY = String(wire.KEY_BYTES_MAX).with_variant(
     String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
-)  # bytes, in the order in which Python sorts text: several keys are always locked in one order
+)  # the C collation matches Python's order, so keys are always locked in the same order
 
 store = Table(
     "holdfast_store",
@@ -57,8 +57,10 @@ store = Table(
     Column("number", BigInteger, nullable=False),
     Column("swept_ms", BigInteger, nullable=False),
 )
-"""One row. `token` and `number` are the counters where there are no sequences (SQLite). On PostgreSQL `token` is the server that
-counted last, or 0 if nobody has noted it."""
+"""The single-row table of schema version and counters.
+
+On SQLite, `token` and `number` stand in for sequences. On PostgreSQL, `token` identifies the last server seen, or is 0.
+"""
 
 sessions = Table(
     "holdfast_sessions",
@@ -70,7 +72,7 @@ sessions = Table(
     Column("settled", BigInteger, nullable=False),
     Column("ended", String(8)),
 )
-"""`ended`: null, `released`, or `expired` once another session has acted on it."""
+"""The table of sessions. `ended` is null, `released`, or `expired` once another transaction has acted on the expiry."""
 
 locks = Table(
     "holdfast_locks",
@@ -81,8 +83,11 @@ locks = Table(
     Column("owner", Text),
     Column("ended", String(8)),
 )
-"""The last hold of each key. `ended` null: it lasts as long as its session; `never`: there was none, only a row to be locked.
-After the end, `session` may hold details instead of an id: see `key_rows.py`."""
+"""The table with the current or last hold of each key.
+
+`ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
+`session` may hold details instead of an id (`key_rows.py`).
+"""
 Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
 requests = Table(
@@ -97,8 +102,11 @@ requests = Table(
     Column("number", BigInteger),
     Column("outcome", Text),
 )
-"""What became of an acquire: `waiting` (with its number), `granted` (token, also when it was released since), `done`
-(granted and completed), `refused`. `fingerprint` null: cancelled before it came."""
+"""The table of acquire outcomes, for answering retries.
+
+`state` is `waiting`, `granted` (even if released since), `done` or `refused`. A null `fingerprint` means that the request was
+cancelled before it arrived.
+"""
 
 queue = Table(
     "holdfast_queue",
@@ -110,7 +118,7 @@ queue = Table(
     Column("names", Text, nullable=False),
     Column("deadline_ms", BigInteger, nullable=False),
 )
-"""Waiters: one row for each key that one waits for. Numbers are the order of arrival."""
+"""The table of waiters, with one row per awaited key, numbered in arrival order."""
 Index("holdfast_queue_session", queue.c.session)
 Index("holdfast_queue_number", queue.c.number)
 
@@ -125,8 +133,11 @@ records = Table(
     Column("result", LargeBinary),
     Column("expires_ms", BigInteger),
 )
-"""Attempts (`expires_ms` is null) and done records. `recovering`: the token of the doubt that an attempt inherited. `session`: the
-one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL."""
+"""The table of `once` attempts (`expires_ms` is null) and stored results.
+
+`recovering`: the token of the doubt that an attempt inherited. `session`: the one that completed the key. `result` is UTF-8 in
+a binary column, because PostgreSQL's text cannot hold NUL.
+"""
 Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
 Index("holdfast_records_token", records.c.token)
 
@@ -135,7 +146,7 @@ numbers = Sequence("holdfast_numbers", metadata=metadata, start=1)
 
 
 class now_ms(FunctionElement[int]):
-    """Milliseconds by the database's clock at this moment (not at the beginning of the transaction)."""
+    """A SQL expression for the database's current time in Unix milliseconds, which advances within a transaction."""
 
     type = BigInteger()
     inherit_cache = True
@@ -152,9 +163,9 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
 
 
 def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> None:
-    """Make what is missing, and see to it that no fence repeats. Raises `Refusal` if the tables are of another version.
+    """Create missing tables, and advance the token counter above `fence_floor` and any tokens lost in a failover.
 
-    `server`: which PostgreSQL this is (`poolers.server_of`). Every fence that is granted afterwards is above `fence_floor`.
+    `server` identifies the PostgreSQL instance. Tables of another schema version raise `Refusal`.
     """
     if connection.dialect.name == "postgresql":
         connection.execute(text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
@@ -169,7 +180,7 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
     elif found.version != VERSION:
         raise Refusal(
             Code.CONFLICT,
-            f"the tables of the store have version {found.version}, and this library knows version {VERSION}",
+            f"the store's tables have schema version {found.version}, but this library supports version {VERSION}; use " "a matching Holdfast release",
             field="version",
         )
     if connection.dialect.name == "postgresql":
@@ -182,8 +193,10 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
 
 
 def _count_on(connection: Connection, *, was_known: bool, server: int) -> None:
-    """The server was restarted, or another one took over, which may lack the last grants. By counting, because `nextval` needs no
-    right that a client does not have, and nobody can come in between."""
+    """Skip the tokens that a restarted or promoted server may have lost.
+
+    Unlike `setval`, repeated `nextval` needs no extra privilege and cannot race with other clients.
+    """
     if was_known:
         counted = f"SELECT max(nextval('{tokens.name}')) FROM generate_series(1, {FENCES_LOST_MAX})"  # noqa: S608
         connection.execute(text(counted))
@@ -191,7 +204,10 @@ def _count_on(connection: Connection, *, was_known: bool, server: int) -> None:
 
 
 def _raise_sequence(connection: Connection, fence_floor: int) -> None:
-    """Nobody may count between the look and the setting, or the counter would go back; every grant writes to `locks` before."""
+    """Advance the token sequence to `fence_floor`.
+
+    The table lock blocks grants between reading and setting the sequence, which could otherwise move it backwards.
+    """
     last = text(f"SELECT last_value FROM {tokens.name}")  # noqa: S608 - a constant
     if int(connection.execute(last).scalar_one()) >= fence_floor:
         return

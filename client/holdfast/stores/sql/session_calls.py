@@ -1,6 +1,6 @@
-"""The calls about sessions, each inside one short transaction.
+"""The SQL transactions that open, renew and close sessions.
 
-Rule: a session ends once. A renewal and an end of the same session lock its row, so the second one sees what the first has
+Invariant: a session ends once. A renewal and an end of the same session lock its row, so the second one sees what the first has
 committed.
 """
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def open_session(connection: Connection, session: str, ttl_ms: int, owner: str | None) -> int:
-    """The milliseconds left."""
+    """Open a session, idempotently, and return the milliseconds left of its lease."""
     row = {"id": session, "ttl_ms": ttl_ms, "owner": owner, "settled": -1}
     statement = insert_into(connection.dialect.name, sessions).values(
         **row, deadline_ms=now_ms() + ttl_ms
@@ -33,14 +33,16 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
     found = check_alive(session_of(connection, session))
     if found.ttl_ms != ttl_ms:
         raise Refusal(
-            Code.CONFLICT, f"this session is open with a ttl of {found.ttl_ms} ms", field="ttl_ms"
+            Code.CONFLICT, f"the session is already open with ttl_ms={found.ttl_ms}", field="ttl_ms"
         )
     return int(found.deadline_ms - found.now)
 
 
 def renew(connection: Connection, session: str) -> int:
-    """The milliseconds left. One statement: if another transaction is ending the session, it waits for that, and then finds the
-    session ended."""
+    """Restart the lease of a session and return the milliseconds left.
+
+    This is one statement, so it waits for any transaction that is ending the session and then sees that end.
+    """
     statement = (
         update(sessions)
         .where(sessions.c.id == session, is_alive())
@@ -54,7 +56,7 @@ def renew(connection: Connection, session: str) -> int:
 
 
 def missing(connection: Connection, session: str, granted: Mapping[int, Sequence[str]]) -> set[int]:
-    """Those of the tokens that no longer have all their keys."""
+    """Return the granted tokens for which the database no longer has all keys held."""
     if not granted:
         return set()
     lasting = select(locks.c.token, locks.c.key).where(
@@ -67,12 +69,12 @@ def missing(connection: Connection, session: str, granted: Mapping[int, Sequence
 
 
 def expire(connection: Connection, session: str) -> None:
-    """End a session whose holder must stop; its remaining holds end uncleanly."""
+    """Mark a session as expired, which ends its holds uncleanly."""
     connection.execute(update(sessions).where(sessions.c.id == session).values(ended="expired"))
 
 
 def close(connection: Connection, session: str) -> list[int]:
-    """The tokens released."""
+    """Close a session, remove its waiters, and return the tokens that were released."""
     freed = connection.execute(END_ALL[has_records(connection)], {"a_session": session}).all()
     left = connection.execute(
         delete(queue).where(queue.c.session == session).returning(queue.c.key)
@@ -104,12 +106,12 @@ def end_if_past(connection: Connection, session: str) -> None:
 
 
 def session_of(connection: Connection, session: str) -> Row[Any] | None:
-    """Its row."""
+    """Return the row of a session with the database's current time, or None."""
     return connection.execute(SESSIONS, {"some_sessions": [session]}).first()
 
 
 def check_alive(session: Row[Any] | None) -> Row[Any]:
-    """Raises `Refusal` for a session that has ended or never was."""
+    """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
     if session is None:
         raise session_gone(None)
     if session.ended is not None or session.deadline_ms <= session.now:

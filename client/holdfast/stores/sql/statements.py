@@ -1,7 +1,4 @@
-"""The statements of an acquire and a release, built once: building them anew took longer than running them.
-
-Each is executed with the names in its docstring. Rule: no decisions here; `transactions.py` says what they are for.
-"""
+"""Prebuilt SQL statements for acquire and release. Building them per call took longer than running them."""
 
 from __future__ import annotations
 
@@ -27,18 +24,18 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Select, Table, Update
 
 NEVER: Final = "never"
-"""How the last hold of a key ended that never had one."""
+"""The `ended` value of a placeholder row for a key that has never been held."""
 DETAIL: Final = "!"
-"""Precedes each detail of an ended hold (`key_rows.py`). A session id cannot contain it."""
+"""The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 
 
 def is_alive() -> ColumnElement[bool]:
-    """Of a session."""
+    """Return the SQL condition that a session has neither ended nor passed its deadline."""
     return and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
 
 
 def insert_into(dialect: str, table: Table) -> postgresql.Insert | sqlite.Insert:
-    """The INSERT that knows ON CONFLICT."""
+    """Return the dialect's own INSERT statement, which supports ON CONFLICT."""
     return sqlite.insert(table) if dialect == "sqlite" else postgresql.insert(table)
 
 
@@ -67,10 +64,10 @@ KNOWN: Final[Select[Any]] = (
     )
     .where(sessions.c.id == bindparam("a_session"))
 )
-"""`a_session`, `a_request`: the session, and the request if it was seen."""
+"""The query for session `a_session`, joined with its stored request `a_request` if there is one."""
 
 KNOWN_AND_KEPT: Final = KNOWN.with_for_update(read=True, key_share=True, of=sessions)
-"""The same; the session's row stays (FOR KEY SHARE), but may be renewed meanwhile."""
+"""The session-and-request query with FOR KEY SHARE, which blocks deletion of the session but not its renewal."""
 
 SESSIONS: Final[Select[Any]] = select(
     sessions.c.id,
@@ -79,7 +76,7 @@ SESSIONS: Final[Select[Any]] = select(
     sessions.c.ended,
     now_ms().label("now"),
 ).where(sessions.c.id.in_(bindparam("some_sessions", expanding=True)))
-"""`some_sessions`."""
+"""The query for the sessions with ids `some_sessions`, with the current time."""
 
 _ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),
@@ -99,16 +96,16 @@ WAITERS: Final[Select[Any]] = (
     )
     .group_by(queue.c.key)
 )
-"""`some_keys`: the living waiters, counted by key, and when the first of them would end."""
+"""The query for the number of live waiters on each of `some_keys`, and the time until the first one expires."""
 
 WAITERS_BEFORE: Final = WAITERS.where(queue.c.number < bindparam("a_number"))
-"""`some_keys`, `a_number`: those that came before."""
+"""The query that counts, for each of `some_keys`, the live waiters ahead of waiter `a_number`."""
 
 _HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER}
 
 
 def lock_keys(dialect: str, rows: Any) -> Any:
-    """Make the rows that are missing, and lock them all until the end of the transaction."""
+    """Build the upsert that creates missing key rows and locks all of them until the transaction ends."""
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
         index_elements=[locks.c.key], set_={"key": statement.excluded.key}
@@ -116,7 +113,7 @@ def lock_keys(dialect: str, rows: Any) -> Any:
 
 
 LOCK_KEY: Final = {each: lock_keys(each, _HELD_KEY) for each in ("sqlite", "postgresql")}
-"""By dialect, `a_key`."""
+"""The statement, by dialect, that creates or locks the row of key `a_key`."""
 
 
 def _taking(token: Any) -> Update:
@@ -131,14 +128,14 @@ def _taking(token: Any) -> Update:
 
 
 TAKE: Final = _taking(bindparam("a_token"))
-"""`some_keys`, `a_session`, `an_owner`, `a_token`: the locked rows become a hold."""
+"""The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
 
 TAKE_ONE: Final = _taking(tokens.next_value())
-"""The same for ONE key, with the next token of the sequence."""
+"""The update that grants a single locked key row, drawing its token from the PostgreSQL sequence."""
 
 _clock: Final = now_ms() * FENCES_PER_MS
 _next_token: Final = case(
-    # As `forgotten.next_fence`: an older copy of the file may have been put back.
+    # Follow the clock (`fence_recovery.py`), because an older copy of the file may have been restored.
     (and_(store.c.token >= FOLLOWS_CLOCK_FROM, store.c.token < _clock), _clock),
     else_=store.c.token + 1,
 )
@@ -148,11 +145,11 @@ NEXT: Final[dict[tuple[str, str], Any]] = {
     ("postgresql", "token"): select(tokens.next_value()),
     ("postgresql", "number"): select(numbers.next_value()),
 }
-"""By dialect and counter: the next of one that never goes back."""
+"""The statements that draw the next token or waiter number, by dialect and counter name."""
 
 
 def ending(which: ColumnElement[bool]) -> dict[bool, Update]:
-    """`a_session`: its holds end as released, if it is alive. Their rows are locked in the order of their keys, as everywhere.
+    """Build the updates that release the matching holds of live session `a_session`, locking rows in key order.
 
     The result is indexed by `migration.has_records`. With records, an attempt that ends this way has failed.
     """
@@ -176,9 +173,9 @@ def ending(which: ColumnElement[bool]) -> dict[bool, Update]:
 
 _ITS_HOLDS: Final = locks.c.session == bindparam("a_session")
 END_ALL: Final = ending(_ITS_HOLDS)
-"""`a_session`."""
+"""The updates that release all holds of `a_session`."""
 END_ONE: Final = ending(and_(_ITS_HOLDS, locks.c.token == bindparam("a_token")))
-"""`a_session`, `a_token`."""
+"""The updates that release hold `a_token` of `a_session`."""
 
 LOCK_HOLD: Final = (
     select(locks.c.key)
@@ -186,11 +183,11 @@ LOCK_HOLD: Final = (
     .order_by(locks.c.key)
     .with_for_update()
 )
-"""`a_session`, `a_token`: locks and returns the keys of a hold that was neither ended nor taken over."""
+"""The query that locks and returns the keys of hold `a_token` of `a_session`, unless it has ended or been taken over."""
 
 SET_LAST_HOLD: Final = (
     update(locks)
     .where(locks.c.key == bindparam("a_key"))
     .values(token=bindparam("a_token"), ended=bindparam("an_end"), session=bindparam("details"))
 )
-"""`a_key`, `a_token`, `an_end`, `details`."""
+"""The update that frees key `a_key` and records its last hold from `a_token`, `an_end` and `details`."""

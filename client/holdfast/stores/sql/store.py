@@ -1,4 +1,4 @@
-"""The store on a SQL database: threads, transactions, and what an error means.
+"""The SQL lock store: runs transactions on worker threads and classifies their errors.
 
 Rules:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
@@ -68,28 +68,28 @@ log = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 THREADS: Final = {"postgresql": 8, "sqlite": 2}
-"""Per client, besides the one for renewals. A SQLite file has one writer at a time anyway."""
+"""Worker threads per client, by dialect, in addition to the renewal thread. SQLite allows only one writer at a time."""
 CONNECT_SECONDS: Final = 2
 LOCK_SECONDS: Final = 3
-"""How long a transaction waits for another; they are short, so this is an accident."""
+"""How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
 STATEMENT_SECONDS: Final = 5
 SILENCE_SECONDS: Final = 5
-"""A server that does not acknowledge what was sent: the operating system ends the connection."""
+"""The timeout for unacknowledged TCP data and for idle transactions."""
 SETTINGS: Final = {
     "lock_timeout": f"{LOCK_SECONDS}s",
     "statement_timeout": f"{STATEMENT_SECONDS}s",
     "idle_in_transaction_session_timeout": f"{SILENCE_SECONDS}s",
 }
 CLOSE_SECONDS: Final = 2.0
-"""For threads that are in the middle of a transaction; those that hang are left to die with the process."""
+"""How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 TRIES: Final = 3
-"""Two clients that insert the same row: the second begins again, once. More is an accident."""
+"""The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""
 TRANSIENT: Final = frozenset({"40001", "40P01", "55P03", "57014"})
-"""PostgreSQL: serialization failure, deadlock, lock not available, statement canceled. All are rolled back."""
+"""The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
 
 
 class _Unprepared(Exception):
-    """The transaction would run where the tables were not looked at yet."""
+    """The connection leads to a server or file whose schema has not been checked yet."""
 
     def __init__(self, place: object) -> None:
         super().__init__()
@@ -97,14 +97,14 @@ class _Unprepared(Exception):
 
 
 class _DiskFull(Refusal):
-    """The database has no room for the transaction."""
+    """A transaction was refused because the database's disk is full."""
 
 
 class SqlStore:
-    """One client's way to the tables."""
+    """The PostgreSQL and SQLite implementation of `Store` and `RecordStore`, for one client."""
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
-        """Connects to nothing yet."""
+        """Create the store without connecting to the database."""
         url = make_url(address.url)
         self.name: str = url.get_backend_name()
         self._shown = address.shown
@@ -129,12 +129,14 @@ class SqlStore:
         self._listener = _listener(self._engine, arguments, address.direct, self._wakes, clock)
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
+        """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
         work = partial(session_calls.open_session, session=session, ttl_ms=ttl_ms, owner=owner)
         left_ms = await self._renewals.run(partial(self._decide, work))
         await self._renewals.run(self._sweep)
         return left_ms
 
     async def renew(self, session: str) -> int:
+        """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
         def work(connection: Connection) -> int | None:
             left_ms = session_calls.renew(connection, session)
             missing = session_calls.missing(connection, session, self._granted.of(session))
@@ -154,10 +156,12 @@ class SqlStore:
         return left_ms
 
     async def close(self, session: str) -> list[int]:
+        """Close a session and return the tokens that were released."""
         self._granted.ended(session)
         return await self._run(partial(session_calls.close, session=session))
 
     async def acquire(self, ask: Ask) -> Granted:
+        """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
         async def look(first: bool) -> Granted | Queued:
             if not first:
                 waits = await self._read(partial(transactions.peek, ask=ask))
@@ -185,12 +189,14 @@ class SqlStore:
         return granted
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
+        """Release a hold, recording the outcome of its work if given."""
         self._granted.released(session, token)
         await self._run(partial(endings.release, session=session, token=token, outcome=outcome))
 
     async def complete(
         self, session: str, token: int, done: Done, keys: Sequence[str] | None
     ) -> int:
+        """End a hold, store its result, and return the remaining retention in milliseconds."""
         # A worker can keep one session for months, and each of its jobs leaves a row in `holdfast_locks`.
         if self._clock.now() - self._swept_at >= sweeping.SWEEP_EVERY_MS / MS_PER_SECOND:
             self._swept_at = self._clock.now()
@@ -201,23 +207,28 @@ class SqlStore:
         )
 
     async def resolve(self, key: str, token: int, done: Done | None) -> bool:
+        """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
         return await self._run(partial(endings.resolve, key=key, token=token, done=done))
 
     async def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
+        """Return up to `limit` done or in-doubt keys, sorted by key."""
         return await self._read(
             partial(records.list_closures, prefix=prefix, by=by, after=after, limit=limit)
         )
 
     async def cancel(self, session: str, request_id: int) -> int | None:
+        """Cancel an acquire, and return the token if a hold was released."""
         self._granted.cancelled(session, request_id)
         return await self._run(partial(transactions.cancel, session=session, request_id=request_id))
 
     async def read(self, key: str) -> LockView:
+        """Return the holder, waiters and closure of one key."""
         return (await self._read(partial(looking.views, keys=[key])))[0]
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+        """Return up to `limit` keys that are held or waited for, sorted by key."""
         def both(connection: Connection) -> list[LockView]:
             keys = looking.keys_in_use(connection, prefix, after, limit)
             return looking.views(connection, keys) if keys else []
@@ -225,9 +236,11 @@ class SqlStore:
         return await self._read(both)
 
     async def time_ms(self) -> int:
+        """Return the database's clock in Unix milliseconds."""
         return await self._read(looking.clock)
 
     async def aclose(self) -> None:
+        """Stop the listener and the worker threads, and close all connections."""
         if self._listener is not None:
             await self._listener.aclose()
         self._wakes.wake_all()
@@ -249,7 +262,7 @@ class SqlStore:
             is_last = self._pools_left == 0
         if is_last:
             self._engine.dispose()
-            with contextlib.suppress(RuntimeError):  # the loop has not waited so long
+            with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._tell_end()
 
     async def _run(self, work: Callable[[Connection], T]) -> T:
@@ -264,7 +277,7 @@ class SqlStore:
         options: dict[str, Any] = {}
         if url.get_driver_name() == "psycopg":
             options["use_native_hstore"] = (
-                False  # else every new connection asks the catalogue first
+                False  # saves a catalog query per connection
             )
         engine = engines.open_postgres(url, arguments, **self._pool(), **options)
         poolers.settle(engine, SETTINGS)
@@ -289,7 +302,7 @@ class SqlStore:
     # -- on a thread
 
     def _decide(self, work: Callable[[Connection], T], *, reads: bool = False) -> T:
-        """One transaction, begun again if a repeat of the same request was faster. Raises as the module says."""
+        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
         for _ in range(TRIES):
             try:
                 return self._transaction(work, reads=reads)
@@ -298,11 +311,11 @@ class SqlStore:
                     if self._place != elsewhere.place:
                         self._place = self._transaction(self._prepare, prepares=True)
             except IntegrityError as error:
-                log.debug("begun again: %s", error.orig)
-        raise overloaded("others were faster, again and again")
+                log.debug("retrying the transaction after a conflict: %s", error.orig)
+        raise overloaded(f"the transaction conflicted with others {TRIES} times; retry")
 
     def _prepare(self, connection: Connection) -> object:
-        """The tables and the counter of fences, where the store was not met before."""
+        """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
         place = self._place_of(connection)
         schema.create(connection, place if isinstance(place, int) else 0, self._fence_floor)
         migration.add_records(connection)
@@ -326,7 +339,7 @@ class SqlStore:
                     raise _Unprepared(self._place_of(connection))
                 outcome = work(connection)
             except IntegrityError:
-                raise  # and is rolled back, as everything that leaves this block
+                raise  # leaving the block rolls back
             except DBAPIError as error:
                 raise self._refused(error) from error
             try:
@@ -338,7 +351,7 @@ class SqlStore:
             return outcome
 
     def _refused(self, error: DBAPIError) -> Exception:
-        """It took no effect."""
+        """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
         if engines.is_full(error):
             full = f"the disk of {self._shown} is full: {_why(error)}"
             return _DiskFull(Code.OVERLOADED, full, retry_after_ms=RETRY_AFTER_MS, lasting=True)
@@ -348,17 +361,17 @@ class SqlStore:
         return NotSent(f"{self._shown}: {reason or _why(error)}", is_lasting=reason is not None)
 
     def _sweep(self) -> None:
-        """A failed clean-up never fails a call."""
+        """Delete obsolete rows, logging any failure instead of raising it."""
         try:
             self._decide(sweeping.sweep)
         except (NotSent, NoAnswer, Refusal, SQLAlchemyError) as error:
-            log.info("the tables were not swept: %s", error)
+            log.info("could not delete obsolete rows from the lock tables: %s", error)
 
 
 def _listener(
     engine: Engine, given: dict[str, Any], direct: Direct | None, wakes: Wakes, clock: Clock
 ) -> Any:
-    """It connects as the engine does, which was `given` these arguments besides its URL; `direct` only moves it."""
+    """Create a notification listener with the engine's settings, at `direct` if given, or None without psycopg."""
     if engine.driver != "psycopg":
         return None
     from holdfast.stores.sql.listener import Listener
@@ -377,6 +390,6 @@ def _is_transient(error: DBAPIError) -> bool:
 
 
 def _why(error: Exception) -> str:
-    """What the driver says, on one line, without SQLAlchemy's additions."""
+    """Return the driver's error message on one line, without SQLAlchemy's additions."""
     original = getattr(error, "orig", None) or error
     return " ".join(str(original).split()) or type(original).__name__

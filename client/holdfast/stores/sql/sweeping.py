@@ -1,4 +1,4 @@
-"""Deletes rows that are not needed, so that the tables do not grow with the number of locks there ever were."""
+"""Periodic deletion of obsolete rows, which keeps the SQL tables bounded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RECORDS_PER_SWEEP: Final = 1_000
 
 
 def sweep(connection: Connection) -> None:
-    """Does nothing if any client has done so within the last minute.
+    """Delete old sessions, ended holds and expired results, unless a client has done so within the last minute.
 
     Locked rows are left for the next time (PostgreSQL), so that other transactions never wait for this one.
     """
@@ -37,7 +37,7 @@ def sweep(connection: Connection) -> None:
         connection.execute(delete(table).where(table.c.session.in_(gone)))
     dead = ~select(1).where(sessions.c.id == locks.c.session, is_alive()).exists()
     last = select(func.max(locks.c.token)).scalar_subquery()
-    # By their number, since fences do not only rise by one; and what `previous_horizon` says to be remembered stays.
+    # Count rows, since tokens can jump, and keep everything above `previous_horizon`.
     oldest = (
         select(locks.c.token).order_by(locks.c.token.desc()).offset(PREVIOUS_REMEMBERED).limit(1)
     ).scalar_subquery()

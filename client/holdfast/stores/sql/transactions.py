@@ -1,4 +1,4 @@
-"""Acquire and cancel: what each does inside ONE short transaction. A connection in, a decision out.
+"""The SQL transactions for acquire and cancel.
 
 How there is one holder at a time (PostgreSQL; on SQLite every transaction locks the whole file):
 * An acquire first locks the rows of its keys, in the order of the keys, and creates missing ones. The unique key decides which of
@@ -62,7 +62,10 @@ if TYPE_CHECKING:
 
 
 def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued | Refusal:
-    """`first`: a call from outside, which may enqueue or extend its wait; else it only looks whether its turn has come."""
+    """Grant, queue or refuse an acquire in one transaction.
+
+    `first` marks a new call from the client, which may extend the wait, as opposed to a poll.
+    """
     if ask.attempt is not None:
         require_records(connection)
     known = outcomes.known(connection, ask.session, ask.request_id)
@@ -75,7 +78,7 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
     rows = key_rows.lock(connection, ask.keys)
     if (
         known.state == "waiting"
-    ):  # another look, or a cancel, may have decided it before this one had the rows
+    ):  # a poll or cancel may have decided it before the rows were locked
         known = outcomes.known(connection, ask.session, ask.request_id)
         answer = outcomes.repeat(connection, ask, known)
         if answer is not None:
@@ -101,8 +104,11 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
 
 
 def peek(connection: Connection, ask: Ask) -> Queued | None:
-    """Reads only, and locks nothing, so that a hundred polling waiters block nobody. None: it may be its turn, or its wait may be
-    over; `acquire` decides. A later change sends a message, or is found by the next poll."""
+    """Return a waiter's queue state if it is certainly still blocked, or None if `acquire` must decide.
+
+    This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
+    changes.
+    """
     known = connection.execute(
         KNOWN, {"a_session": ask.session, "a_request": ask.request_id}
     ).first()
@@ -129,14 +135,14 @@ def peek(connection: Connection, ask: Ask) -> Queued | None:
 
 
 def _ahead(connection: Connection, keys: Sequence[str], number: int | None) -> Sequence[Row[Any]]:
-    """The living waiters before `number` (None: all of them), counted by key, and when the first of them would end."""
+    """Return, per key, the count of live waiters ahead of `number` (None: all) and the time until the first expires."""
     if number is None:
         return connection.execute(WAITERS, {"some_keys": keys}).all()
     return connection.execute(WAITERS_BEFORE, {"some_keys": keys, "a_number": number}).all()
 
 
 def _longest(ahead: Iterable[Row[Any]]) -> int:
-    """Of the queues of several keys."""
+    """Return the largest waiter count among the queues of a request's keys."""
     return max((int(each.waiters) for each in ahead), default=0)
 
 
@@ -184,7 +190,7 @@ def _refuse(connection: Connection, ask: Ask, number: int | None, refusal: Refus
 
 
 def _take(connection: Connection, ask: Ask, owner: str | None) -> int:
-    """The locked rows become a hold with the next token. With one key it is taken from the sequence in the same statement."""
+    """Write a new hold to the locked key rows and return its token."""
     names = {"some_keys": ask.keys, "a_session": ask.session, "an_owner": owner}
     if len(ask.keys) == 1 and connection.dialect.name == "postgresql":
         taken = connection.execute(TAKE_ONE, names)
@@ -209,7 +215,7 @@ def _enqueue(
 
 
 def _wait_on(connection: Connection, ask: Ask, waits: Queued, first: bool) -> Queued | Refusal:
-    """It still waits, or has waited long enough."""
+    """Keep a waiter queued, extending its deadline on a new call, or refuse it if its wait has timed out."""
     mine = queue.c.number == waits.number
     if first:
         later = and_(mine, queue.c.deadline_ms < now_ms() + ask.wait_ms)
@@ -223,7 +229,7 @@ def _wait_on(connection: Connection, ask: Ask, waits: Queued, first: bool) -> Qu
 
 
 def _next(connection: Connection, name: str) -> int:
-    """The next of a counter that never goes back."""
+    """Draw the next value of the token or waiter number counter."""
     return int(connection.execute(NEXT[connection.dialect.name, name]).scalar_one())
 
 
@@ -231,7 +237,10 @@ def _next(connection: Connection, name: str) -> int:
 
 
 def cancel(connection: Connection, session: str, request_id: int) -> int | None:
-    """The keys are locked before the final look at the request, because another transaction may be granting it."""
+    """Cancel an acquire, and return the token if a hold was released.
+
+    The request is re-read after its keys are locked, because another transaction may be granting it.
+    """
     known = outcomes.known(connection, session, request_id)
     if known.state is None:
         if request_id > known.settled:
