@@ -48,20 +48,20 @@ def test_nodes_are_a_cluster(address: str | list[str]) -> None:
 @pytest.mark.parametrize(
     ("address", "why"),
     [
-        ("gopher://host", "no store that Holdfast knows"),
-        ("mysql://host/name", "no store that Holdfast knows"),
+        ("gopher://host", "unknown store scheme"),
+        ("mysql://host/name", "unknown store scheme"),
         ("sqlite://", "needs a file"),
         ("sqlite:///:memory:", "needs a file"),
-        (["redis://a", "redis://b"], "a store has one address"),
+        (["redis://a", "redis://b"], "a store takes one address"),
         ("sqlite+aiosqlite:///locks.db", "write sqlite:///locks.db"),
         ("postgresql+asyncpg://u:p@h/n", r"write postgresql://u:\*\*\*@h/n"),
         ("postgresql+psycopg_async://h/n", "write postgresql://h/n"),
         ("postgresql+pg8000://h/n", "write postgresql://h/n"),
-        ("sqlite:///locks.db?fence_floor=many", "is the highest fence that was seen"),
-        ("redis://a?fence_floor=9007199254740991", "is the highest fence that was seen"),
-        ("memory://?fence_floor=1&fence_floor=2", "stands twice"),
-        ("postgresql://h/n?direct=postgresql://h", "is host, host:port or host:port/database"),
-        ("redis://h?direct=h", "is for a PostgreSQL behind a pooler"),
+        ("sqlite:///locks.db?fence_floor=many", "the highest fencing token seen so far"),
+        ("redis://a?fence_floor=9007199254740991", "the highest fencing token seen so far"),
+        ("memory://?fence_floor=1&fence_floor=2", "appears twice"),
+        ("postgresql://h/n?direct=postgresql://h", "must be host, host:port or host:port/database"),
+        ("redis://h?direct=h", "applies only to PostgreSQL behind a pooler"),
     ],
 )
 def test_what_cannot_be_a_store_is_refused_in_a_sentence(

@@ -142,7 +142,7 @@ async def test_tables_of_another_version_are_refused_in_a_sentence(url: str) -> 
     engine.dispose()
     async with holdfast.connect(url) as client:
         with pytest.raises(
-            holdfast.Refused, match="have version 99, and this library knows version 1"
+            holdfast.Refused, match="have schema version 99, but this library supports version 1"
         ):
             await client.acquire_lock("k")
 

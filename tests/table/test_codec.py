@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgpack
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -27,6 +28,7 @@ from holdfast.table import (
     Terms,
     Withdraw,
     check_invariants,
+    codec,
     decode_entry,
     decode_operation,
     encode_entry,
@@ -249,3 +251,16 @@ def test_plain_terms_are_told_apart_by_value_only() -> None:
     assert bytes(encode_operation(spelled_out)) == msgpack.packb(plain)
     raw = [*plain, ["exclusive", None, "grant", 0, False]]
     assert decode_operation(msgpack.packb(raw)) == Acquire(("k",), "s")
+
+
+def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:
+    extended = msgspec.defstruct("Terms", [("priority", int, 0)], bases=(Terms,))
+    assert codec.encode_terms(extended("shared")) == codec.encode_terms(Terms("shared"))
+    assert msgspec.convert(codec.encode_terms(extended(priority=7)), extended).priority == 7
+
+
+def test_a_new_field_of_an_acquire_is_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
+    extended = msgspec.defstruct("Acquire", [("priority", int, 0)], bases=(Acquire,))
+    monkeypatch.setattr(codec, "Acquire", extended)
+    operation = extended(("a",), "s", priority=7)
+    assert msgspec.msgpack.decode(codec.encode_operation(operation), type=extended) == operation

@@ -1,6 +1,6 @@
 """The blocking client and its factory, `connect_sync`.
 
-Rules:
+Invariants:
 * Any number of threads may use one client. A lock belongs to the thread that acquired it.
 * After a fork the same object is a new client in the child: another session, and no thread, connection or hold of the parent's.
 * An interrupted wait (KeyboardInterrupt) releases the lock if it was acquired.

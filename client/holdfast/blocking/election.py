@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Elector(Protocol):
     """The methods of the blocking client that an election uses."""
 
-    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]: 
+    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]:
         """Return an exclusive lock on a key."""
 
     def _running(self) -> LoopThread: ...

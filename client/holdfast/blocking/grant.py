@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Runner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None: 
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the client's event loop and wait for it to finish."""
 
 

@@ -1,6 +1,6 @@
 """The background thread that runs the event loop of the blocking API and accepts calls from other threads.
 
-Rules:
+Invariants:
 * It belongs to the process that made it; a forked child does not use it. It runs until the last thread of the program has ended.
 * Every waiting call returns: with its outcome, or because the loop has ended. If the caller is interrupted, its call is cancelled,
   and a lock that it acquired is released.
@@ -71,7 +71,9 @@ class LoopThread:
         """
         if not self.is_ours:
             work.close()
-            raise ClientClosed("this object belongs to the parent of this forked process; create a new one here")
+            raise ClientClosed(
+                "this object belongs to the parent of this forked process; create a new one here"
+            )
         if threading.current_thread() is self._thread:
             work.close()
             raise RuntimeError("the blocking client cannot be used on its own event loop")

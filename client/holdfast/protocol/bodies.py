@@ -1,7 +1,9 @@
 """Request body types and their decoders.
 
-Invariant: strict. A number in a string, a float for an integer and an unknown field end as a 400 that names the field. An
-optional field that is null counts as absent. Only types are checked here; `operations.py` checks the values.
+Decoding is strict: a numeric string, a float for an integer or an unknown field gives a 400 that names the field. A null
+optional field counts as absent. Only types are checked here; `operations.py` checks values.
+
+Every client imports this module, so it imports `problems` (which loads the lock table) only on an error.
 """
 
 from __future__ import annotations
@@ -11,7 +13,6 @@ from typing import Final, Generic, Literal, NoReturn, TypeVar
 
 import msgspec
 
-from holdfast.protocol.problems import bad_request
 from holdfast.reading.text_encoding import looks_like_utf16, marked_encoding
 from holdfast.table.operations import ReleaseOutcome
 
@@ -26,6 +27,7 @@ BODY: Final = "body"
 
 class OpenBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for opening a session."""
+
     ttl_ms: int
     session: str | None = None
     owner: str | None = None
@@ -39,12 +41,14 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class AttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The part of an acquire request that makes it a `once` attempt."""
+
     digest: str
     recover: bool | None = None
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for acquiring a lock."""
+
     key: str | None = None
     keys: list[str] | None = None
     session: str | None = None
@@ -64,6 +68,7 @@ class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for releasing a lock."""
+
     token: int
     session: str
     outcome: ReleaseOutcome | None = None
@@ -71,6 +76,7 @@ class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for ending a hold and storing the result of its work."""
+
     session: str
     token: int
     result: str
@@ -80,6 +86,7 @@ class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for storing a holder's progress."""
+
     session: str
     token: int
     value: str
@@ -88,6 +95,7 @@ class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for an operator's force-release of a lock."""
+
     key: str
     reason: str
     operator: str
@@ -96,6 +104,7 @@ class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reopening a closed key or marking it as done."""
+
     key: str
     token: int
     reason: str
@@ -106,6 +115,7 @@ class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for cancelling an acquire."""
+
     session: str
     request_id: int | str
 
@@ -126,11 +136,13 @@ class AddMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class RemoveMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for removing a node from the cluster."""
+
     node: str
 
 
 class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reading one lock or a page of locks."""
+
     key: str | None = None
     prefix: str | None = None
     limit: int | None = None
@@ -139,6 +151,7 @@ class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class TopBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for listing the most contended or longest-held locks."""
+
     prefix: str | None = None
     by: Literal["waiters", "held"] = "waiters"
     limit: int | None = None
@@ -155,12 +168,14 @@ class SessionsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class StepDownBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for making the leader step down."""
+
     reason: str | None = None
     operator: str | None = None
 
 
 class ExplainBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for explaining why requests wait for a key."""
+
     key: str
 
 
@@ -174,6 +189,7 @@ class LateWriteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class ClosedReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for listing keys that are delayed, in doubt or done."""
+
     prefix: str | None = None
     by: Literal["delay", "in_doubt", "done"] | None = None
     limit: int | None = None
@@ -182,6 +198,7 @@ class ClosedReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class HistoryBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reading the event history of a key."""
+
     key: str
     from_ms: int | None = None
     to_ms: int | None = None
@@ -219,7 +236,7 @@ class Decoder(Generic[T]):
             refuse_invalid(str(error))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             kind = "msgpack" if msgpack else "JSON"
-            raise bad_request(BODY, f"not valid {kind}: {_why(data, error)}") from None
+            raise _bad_request(BODY, f"not valid {kind}: {_why(data, error)}") from None
 
     def _without_nulls(self, data: bytes, *, msgpack: bool) -> bytes | None:
         """Re-encode a body without its null optional fields, or return None if it has none."""
@@ -236,6 +253,12 @@ class Decoder(Generic[T]):
             if each is not None or name not in self._optional
         }
         return coder.encode(kept) if len(kept) < len(raw) else None
+
+
+def _bad_request(field: str, detail: str) -> Exception:
+    from holdfast.protocol.problems import bad_request
+
+    return bad_request(field, detail)
 
 
 def _why(data: bytes, error: Exception) -> str:
@@ -256,8 +279,8 @@ def refuse_invalid(message: str) -> NoReturn:
         named = pattern.match(what)
         if named is not None:
             name = named["name"]
-            raise bad_request(f"{path}.{name}" if path else name, detail)
-    raise bad_request(path or BODY, what)
+            raise _bad_request(f"{path}.{name}" if path else name, detail)
+    raise _bad_request(path or BODY, what)
 
 
 decode_acquire: Final = Decoder(AcquireBody).decode

@@ -10,14 +10,13 @@
 
     hash = BLAKE2b-256(before || first, 8 bytes big-endian || msgpack of the list of the block's records)
 
-Invariant: pure. In msgpack a record is the list of its members in the order of `RecordView`, without the revision, up to the
+In msgpack a record is the list of its members in the order of `RecordView`, without the revision, up to the
 last one that is present. So the line of a record determines its hashed bytes, and the check needs no second copy of the data. A
 file that continues another one continues its chain: its first `before` is the last `hash` of the other file.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -47,6 +46,7 @@ class TrailLine(msgspec.Struct, tag="trail", tag_field="line", frozen=True):
 
 class BlockLine(msgspec.Struct, tag="block", tag_field="line", frozen=True):
     """The export line that precedes the events of a sealed block and gives its hash."""
+
     first: int
     count: int
     before: str
@@ -55,6 +55,7 @@ class BlockLine(msgspec.Struct, tag="block", tag_field="line", frozen=True):
 
 class OpenLine(msgspec.Struct, tag="open", tag_field="line", frozen=True):
     """The export line that precedes the newest events, which no hash covers yet."""
+
     first: int
     count: int
     before: str
@@ -62,6 +63,7 @@ class OpenLine(msgspec.Struct, tag="open", tag_field="line", frozen=True):
 
 class EndLine(msgspec.Struct, tag="end", tag_field="line", frozen=True):
     """The last line of an export, which shows that the file is not truncated."""
+
     records: int
 
 
@@ -70,10 +72,7 @@ def export(event_log: EventLog, cluster: str, after: int) -> Iterator[bytes]:
 
     The export is a point-in-time copy: blocks that are dropped while it is being sent are still included.
     """
-    # Of the block that has the revision; the number of blocks if that lies in the one that is not full.
-    first = max(0, bisect_right(event_log.blocks, after + 1, key=lambda block: block.first) - 1)
-    if after + 1 >= event_log.open_first:
-        first = len(event_log.blocks)
+    first = event_log.find_block(after + 1)
     blocks = event_log.blocks[first:]
     before = event_log.blocks[first - 1].hash if first > 0 else event_log.before
     opened = event_log.read(event_log.open_first - 1, max(1, len(event_log.open)))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.keys import why_no_key
-from holdfast.protocol.problems import Problem, bad_request
+from holdfast.protocol.problems import bad_request
 from holdfast.table.limits import KEY_CHARS_SURELY_SHORT
 
 if TYPE_CHECKING:
@@ -93,16 +93,14 @@ def ttl(value: int, limits: Limits) -> None:
 
 def token(value: int) -> int:
     """Validate and return a fencing token."""
-    if not 1 <= value <= wire.INTEGER_MAX:
-        raise out_of_range("token", value, 1, wire.INTEGER_MAX)
+    in_range("token", value, 1, wire.INTEGER_MAX)
     return value
 
 
 def request_id(value: int | str) -> None:
     """Validate an integer or string request id."""
     if isinstance(value, int):
-        if not 0 <= value <= wire.INTEGER_MAX:
-            raise out_of_range("request_id", value, 0, wire.INTEGER_MAX)
+        in_range("request_id", value, 0, wire.INTEGER_MAX)
         return
     if not value:
         raise bad_request("request_id", "is empty")
@@ -144,12 +142,7 @@ def payload(field: str, value: str, bytes_max: int) -> str:
 def in_range(field: str, value: int, low: int, high: int) -> None:
     """Raise a 400 `Problem` unless `low <= value <= high`."""
     if not low <= value <= high:
-        raise out_of_range(field, value, low, high)
-
-
-def out_of_range(field: str, value: int, low: int, high: int) -> Problem:
-    """Build the 400 `Problem` for an integer field that is out of range."""
-    return bad_request(field, f"is {_shown(value)}; it must be from {low} to {high}")
+        raise bad_request(field, f"is {_shown(value)}; it must be from {low} to {high}")
 
 
 def page_limit(value: int | None, default: int, limit_max: int) -> int:
@@ -160,9 +153,9 @@ def page_limit(value: int | None, default: int, limit_max: int) -> int:
     return value
 
 
-def _is_plain(text: str, bytes_max: int) -> bool:
+def _is_plain(value: str, bytes_max: int) -> bool:
     """Return whether text is printable and short enough to need no further validation."""
-    return len(text) * 4 <= bytes_max and text.isprintable()
+    return len(value) * 4 <= bytes_max and value.isprintable()
 
 
 def _shown(value: int) -> str:

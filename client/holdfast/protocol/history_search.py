@@ -1,8 +1,7 @@
 """Incremental search of the event log for the history of one key.
 
-Invariant: a busy key may be in every block of the event log, and searching all of them takes longer than an election. So each
-step searches a few blocks, and the caller lets other work run in between. Records do not change, so the result is the same,
-except for records that are dropped meanwhile; `first_revision` of the response shows these.
+A busy key may appear in every block, and decoding all of them would block the event loop for longer than an election timeout.
+Events are immutable, so pausing does not change the result, except for dropped events, which `first_revision` reveals.
 """
 
 from __future__ import annotations

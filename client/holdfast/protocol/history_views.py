@@ -1,7 +1,6 @@
 """Response types based on the event log: history, explain and event streams.
 
-Invariant: pure. A record has the same form everywhere; fields that do not apply to its kind are absent. `openapi.yaml`
-describes it.
+An event has the same form in every response, and omits fields that do not apply. `openapi.yaml` describes these types.
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
 
 class RecordView(msgspec.Struct, omit_defaults=True, frozen=True):
     """A lock event in an API response."""
+
     revision: int
     kind: str
     cluster_ms: int
@@ -79,6 +79,7 @@ class BlockerView(msgspec.Struct, frozen=True):
 
 class ExplainedWaiter(QueuedView, frozen=True):
     """A waiter in an explain response, with the holds that block it."""
+
     waits_for: list[BlockerView]
 
 

@@ -1,7 +1,6 @@
 """Conversion of request bodies to validated lock table operations and reads.
 
-Invariant: every wrong range, length and combination is found here, before the request reaches the node, and ends as a 400 that
-names the field. Pure: decoded bodies in, operations or `Problem` out; no request object, no node, no clock.
+Invalid ranges, lengths and combinations raise a 400 `Problem` that names the field, before the request reaches the node.
 """
 
 from __future__ import annotations
@@ -45,12 +44,14 @@ LIST_LIMIT_DEFAULT: Final = 100
 @dataclass(frozen=True, slots=True)
 class ReadOne:
     """A validated request for the state of one key."""
+
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPage:
     """A validated request for a page of the locks under a prefix."""
+
     prefix: str
     after: str | None
     limit: int
@@ -59,6 +60,7 @@ class ReadPage:
 @dataclass(frozen=True, slots=True)
 class ReadClosed:
     """A validated request for a page of delayed, in-doubt or done keys."""
+
     prefix: str
     by: ClosedBy | None
     after: str | None
@@ -68,6 +70,7 @@ class ReadClosed:
 @dataclass(frozen=True, slots=True)
 class ReadTop:
     """A validated request for the most contended or longest-held locks."""
+
     prefix: str
     by: By
     limit: int
@@ -165,19 +168,9 @@ def _keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
 
 
 def _terms(body: bodies.AcquireBody) -> Terms:
-    if (
-        body.mode == "exclusive"
-        and body.on_unclean == "grant"
-        and body.limit is None
-        and body.delay_ms is None
-        and not body.require_clean
-    ):
-        return PLAIN
     if body.limit is not None:
         if body.mode == "exclusive":
-            raise bad_request(
-                "limit", "requires mode=shared"
-            )
+            raise bad_request("limit", "requires mode=shared")
         fields.in_range("limit", body.limit, 1, wire.LIMIT_MAX)
     if body.on_unclean == "delay":
         if body.delay_ms is None:
@@ -188,7 +181,8 @@ def _terms(body: bodies.AcquireBody) -> Terms:
     if body.on_unclean != "grant" and body.mode == "shared":
         detail = "requires mode=exclusive"
         raise bad_request("on_unclean", detail)
-    return Terms(body.mode, body.limit, body.on_unclean, body.delay_ms or 0, body.require_clean)
+    terms = Terms(body.mode, body.limit, body.on_unclean, body.delay_ms or 0, body.require_clean)
+    return PLAIN if terms == PLAIN else terms
 
 
 def _check_request_id(body: bodies.AcquireBody) -> None:
@@ -199,8 +193,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
     if body.settled is not None:
         if body.session is None:
             raise bad_request("settled", "needs session")
-        if not 0 <= body.settled <= wire.INTEGER_MAX:
-            raise fields.out_of_range("settled", body.settled, 0, wire.INTEGER_MAX)
+        fields.in_range("settled", body.settled, 0, wire.INTEGER_MAX)
 
 
 def release(body: bodies.ReleaseBody) -> Release:

@@ -1,8 +1,7 @@
 """Error responses in the `application/problem+json` format (RFC 9457).
 
-Invariant: one way to refuse. A handler raises `Problem`, and any other error is converted to one before it leaves the process.
-`code` is for programs, `field` names the field to correct, `detail` is a sentence for people. Always JSON, also for callers
-that use msgpack, because proxies and people have to read it. This module knows the table's `Refused`, and no route.
+Handlers raise `Problem`, and any other error is converted to one. `code` is for programs, `field` names the field to correct,
+and `detail` is for people. Errors are always JSON, even for msgpack callers, so that proxies and people can read them.
 """
 
 from __future__ import annotations

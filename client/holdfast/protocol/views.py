@@ -1,7 +1,6 @@
 """Response body types, and their conversion from lock table values.
 
-Invariant: pure. Only the creator of a session sees its id; everybody else sees `session_ref`. `openapi.yaml` describes these
-structs, and tests compare the two. `history_views` has the bodies of the event log.
+Only the creator of a session sees its id; other callers see `session_ref`. Tests compare these types with `openapi.yaml`.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ T = TypeVar("T")
 
 class HolderView(msgspec.Struct, frozen=True):
     """The holder of a lock in an API response."""
+
     token: int
     session_ref: str
     owner: str | None
@@ -41,6 +41,7 @@ class HolderView(msgspec.Struct, frozen=True):
 
 class QueuedView(msgspec.Struct, frozen=True):
     """A waiting acquire request in an API response."""
+
     session_ref: str
     owner: str | None
     context: str | None
@@ -67,6 +68,7 @@ class PreviousView(msgspec.Struct, omit_defaults=True, frozen=True):
 
 class CheckpointView(msgspec.Struct, frozen=True):
     """A checkpoint in an API response, with the token that wrote it."""
+
     token: int
     value: str
 
@@ -115,6 +117,7 @@ class LockState(msgspec.Struct, frozen=True):
 
 class LockPage(msgspec.Struct, frozen=True):
     """One page of a lock listing, with the cursor for the next page."""
+
     locks: list[LockState]
     next: str | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -123,6 +126,7 @@ class LockPage(msgspec.Struct, frozen=True):
 
 class ClosedPage(msgspec.Struct, frozen=True):
     """One page of a closed-key listing, with the cursor for the next page."""
+
     closed: list[ClosureView]
     next: str | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -131,6 +135,7 @@ class ClosedPage(msgspec.Struct, frozen=True):
 
 class Check(msgspec.Struct, frozen=True):
     """The response that says whether a token currently holds a key."""
+
     current: bool
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
@@ -138,6 +143,7 @@ class Check(msgspec.Struct, frozen=True):
 
 class SessionView(msgspec.Struct, frozen=True):
     """The response to opening a session."""
+
     session: str
     ttl_ms: int
     remaining_ms: int
@@ -152,6 +158,7 @@ class RenewedView(msgspec.Struct, frozen=True):
 
 class SessionClosedView(msgspec.Struct, frozen=True):
     """The response to closing a session, with the tokens that were released."""
+
     released: list[int]
 
 
@@ -173,43 +180,51 @@ class GrantView(msgspec.Struct, frozen=True):
 
 class ReleasedView(msgspec.Struct, frozen=True):
     """The response to releasing a lock."""
+
     released: bool
 
 
 class CompletedView(msgspec.Struct, frozen=True):
     """The response to completing a hold, with the remaining retention time of its result."""
+
     completed: bool
     remaining_ms: int
 
 
 class CheckpointWritten(msgspec.Struct, frozen=True):
     """The response to storing a checkpoint."""
+
     written: bool
 
 
 class ForceReleasedView(msgspec.Struct, frozen=True):
     """The response to a force-release: the ended tokens, and a fencing token above all of them."""
+
     released: list[int]
     floor: int
 
 
 class NotedView(msgspec.Struct, frozen=True):
     """The response to a report of a write with a stale fencing token."""
+
     noted: bool
 
 
 class ResolvedView(msgspec.Struct, frozen=True):
     """The response to resolving a closed key."""
+
     resolved: bool
 
 
 class CancelledView(msgspec.Struct, frozen=True):
     """The response to cancelling an acquire, with the token that was released, if any."""
+
     released: int | None
 
 
 class MemberView(msgspec.Struct, frozen=True):
     """One node in a cluster status response."""
+
     name: str
     http: str
     raft: str
@@ -220,6 +235,7 @@ class MemberView(msgspec.Struct, frozen=True):
 
 class ClusterView(msgspec.Struct, frozen=True):
     """The cluster status as the responding node sees it."""
+
     cluster: str
     node: str
     leader: str | None
@@ -234,26 +250,31 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 class Alive(msgspec.Struct, frozen=True):
     """The response to a liveness probe."""
+
     alive: bool
 
 
 class Ready(msgspec.Struct, frozen=True):
     """The response to a readiness probe."""
+
     ready: bool
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
     """The response to a step-down request, naming the new leader."""
+
     leader: str
 
 
 class Reloaded(msgspec.Struct, frozen=True):
     """The response to a configuration reload."""
+
     epoch: int
 
 
 class NodeReplaced(msgspec.Struct, frozen=True):
     """The response to replacing a node's data directory."""
+
     node: str
 
 
@@ -265,6 +286,7 @@ class MemberAdded(msgspec.Struct, frozen=True):
 
 class MemberRemoved(msgspec.Struct, frozen=True):
     """The response to removing a node from the cluster."""
+
     removed: str
 
 

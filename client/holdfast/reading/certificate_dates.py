@@ -1,6 +1,6 @@
 """Extraction of the expiry date from X.509 certificates, for monitoring.
 
-Invariant: only the dates are read, from the DER (RFC 5280, 4.1). The TLS library decides whether to trust the certificate.
+Only the validity field is parsed (RFC 5280, section 4.1). The TLS library decides whether to trust a certificate.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Loading of TLS certificates and keys from PEM files, with actionable error messages.
 
-Invariant: only the PEM blocks count, as for OpenSSL; the text above them may be in any encoding. An error names the cause and
-what to do, and never shows a key. Trust and validity are decided elsewhere.
+As in OpenSSL, text outside the PEM blocks is ignored and may have any encoding. Errors never include key material.
 """
 
 from __future__ import annotations
@@ -45,7 +44,9 @@ def blocks(path: Path) -> str:
     except (OSError, ValueError) as error:
         raise PemError(path, f"cannot be read: {reason_of(error)}") from None
     if text_encoding.marked_encoding(data) == "utf-16" or text_encoding.looks_like_utf16(data):
-        raise PemError(path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark")
+        raise PemError(
+            path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark"
+        )
     if data.startswith(_BINARY):
         detail = (
             "is not a PEM file: it is binary (DER or PKCS #12); convert it with "
@@ -81,7 +82,8 @@ def _mismatch(certificate: Path, key: Path) -> PemError:
         detail = f"is not the key of {str(certificate)!r}; give the matching private key"
         return PemError(key, detail)
     detail = (
-        f"has the certificate of {str(key)!r} at position {place}; order the chain leaf first, with each certificate " "followed by its issuer"
+        f"has the certificate of {str(key)!r} at position {place}; order the chain leaf first, with each certificate "
+        "followed by its issuer"
     )
     return PemError(certificate, detail)
 

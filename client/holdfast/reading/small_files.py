@@ -1,7 +1,7 @@
 """Reading of settings and secrets from small text files and environment variables.
 
-Invariant: invisible characters at either end (a byte-order mark, a space, a line end) are not part of a value. An empty
-variable beside its `_FILE` counts as not set. No error shows a value. `text_encoding` decodes the text.
+Leading and trailing whitespace and byte-order marks are not part of a value. An empty variable counts as unset if its `_FILE`
+variant is set. Errors never include a value.
 """
 
 from __future__ import annotations

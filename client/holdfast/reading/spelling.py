@@ -1,7 +1,6 @@
 """Detection of invisible characters, and normalization of text that looks identical.
 
-Invariant: pure. The set of characters is written out here and does not depend on the Unicode tables of the running Python, so
-nodes of two versions decide alike.
+The invisible characters are listed explicitly, so that nodes agree regardless of their Python's Unicode tables.
 """
 
 from __future__ import annotations

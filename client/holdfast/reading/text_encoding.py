@@ -1,7 +1,6 @@
 """Decoding of text files by their byte-order mark, defaulting to UTF-8.
 
-Invariant: pure, and nothing is guessed. Bytes that cannot be read in this way raise `NotText`, which names the cause and what
-to do.
+Encodings are never guessed. Undecodable input raises `NotText` with the cause and the remedy.
 """
 
 from __future__ import annotations

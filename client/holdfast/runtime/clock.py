@@ -1,19 +1,16 @@
 """The client's clock interface and its real implementation.
 
-Invariant: durations are measured on a clock that also runs while the machine is suspended (`boot_clock.py`), because leases end
-while a laptop or a virtual machine sleeps. No wall clock decides anything. Tests pass in a clock of their own.
+The client reads time only through `Clock`, which tests replace. The real clock includes system suspend, because leases expire
+while a machine sleeps. No decision depends on a wall clock.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import time
-from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.runtime.boot_clock import BOOT_CLOCK_ID
+from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -38,19 +35,15 @@ class Clock(Protocol):
         ...
 
 
-# Read ten times for each lock, so without a frame of Python around it.
-_read: Final[Callable[[], float]] = partial(time.clock_gettime, BOOT_CLOCK_ID)
-
-
 class BootClock:
     """The real clock, which includes time spent in system suspend."""
 
-    now: staticmethod[[], float] = staticmethod(_read)
+    now: staticmethod[[], float] = staticmethod(boot_seconds)
     """A function that returns the seconds since boot, including suspend where supported."""
 
     async def sleep_until(self, instant: float) -> None:
         """Sleep until the boot clock reaches `instant`, even across a system suspend."""
-        while (left := instant - _read()) > 0:  # noqa: ASYNC110 - time is not an event
+        while (left := instant - boot_seconds()) > 0:  # noqa: ASYNC110 - time is not an event
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:

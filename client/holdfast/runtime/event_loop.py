@@ -3,7 +3,7 @@
 Some programs call `asyncio.run` for each call (Celery tasks, Django's `async_to_sync`). At the end of each loop the connections and
 renewals of the client end too. On the next loop the client continues with new connections and the same sessions.
 
-Rules:
+Invariants:
 * One loop at a time. Using a client on a second loop while the first one is open raises `RuntimeError`.
 * Between two loops no lock is renewed. When a loop ends, the log names the locks that are still held.
 * Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so a generator that
@@ -96,7 +96,8 @@ class ClientLoop:
             return  # no loop runs yet, or a simulation moved the loop to another thread
         if before is not None and not before.is_closed():
             raise RuntimeError(
-                "this client belongs to another event loop that is still open; create one client per event loop, or " "use the thread-safe holdfast.connect_sync"
+                "this client belongs to another event loop that is still open; create one client per event loop, or "
+                "use the thread-safe holdfast.connect_sync"
             )
         self._loop, self._is_running, self._thread = loop, loop.is_running, get_ident()
         if before is not None:
@@ -112,9 +113,7 @@ class ClientLoop:
             return  # a simulated loop does not close generators
         self._end = self._wait_for_the_end()
         try:
-            self._end.__anext__().send(
-                None
-            )  # starting the generator registers it
+            self._end.__anext__().send(None)  # starting the generator registers it
         except StopIteration:
             return
 

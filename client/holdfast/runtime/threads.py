@@ -1,6 +1,6 @@
 """Thread pools for blocking work: DNS lookups and user callbacks.
 
-Rules:
+Invariants:
 * They continue after the main thread has ended. Those of `concurrent.futures`, and so asyncio's own, accept no work from then on,
   while other threads of the program still hold locks.
 * They belong to one process; a forked child starts its own.
@@ -53,7 +53,9 @@ class DaemonThreads(Executor):
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
         if self._line.qsize() >= LINE_MAX:
-            raise RuntimeError(f"thread pool {self._name!r} is overloaded: {LINE_MAX} calls wait in its queue")
+            raise RuntimeError(
+                f"thread pool {self._name!r} is overloaded: {LINE_MAX} calls wait in its queue"
+            )
         try:
             self._idle.pop()
         except IndexError:

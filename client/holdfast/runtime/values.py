@@ -1,8 +1,7 @@
 """The `@value` decorator for records whose immutability is enforced by the type checker.
 
-Invariant: mypy checks it, so the interpreter need not. A frozen dataclass sets each field through `object.__setattr__`, which
-makes it five times as slow to create as an ordinary one (ten fields: 1.6 against 0.3 microseconds), and a lock cycle creates a
-dozen. Type checkers see these records as frozen; assigning to a field of one is an error of `make check`.
+A frozen dataclass is five times as slow to create as a plain one (1.6 versus 0.3 microseconds for ten fields), and a lock cycle
+creates a dozen records. These records are therefore frozen only for mypy.
 """
 
 from __future__ import annotations

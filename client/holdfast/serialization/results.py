@@ -52,7 +52,9 @@ class ResultCodec:
             if not self._is_same(self.decode(text), value):
                 raise ValueError("the result changes when it is stored and read back")
         if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
-            raise ValueError(f"the result takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
+            raise ValueError(
+                f"the result takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}"
+            )
         return text
 
     def decode(self, text: str) -> Any:

@@ -1,6 +1,6 @@
 """Parsing of store addresses, and selection of the store that an address names.
 
-Rules:
+Invariants:
 * Nothing is loaded or opened before it is needed. Reading an address imports neither SQLAlchemy nor redis, and does no I/O.
 * The meaning of an address is fixed when the client is made. A relative path becomes absolute then, because a daemon changes its
   folder afterwards.
@@ -56,7 +56,9 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
         if not any(_scheme(each) not in ("", *CLUSTER_SCHEMES) for each in parts):
             return None
         if len(parts) != 1:
-            raise ValueError(f"a store takes one address, not {len(parts)}; only a cluster has several")
+            raise ValueError(
+                f"a store takes one address, not {len(parts)}; only a cluster has several"
+            )
         endpoints = parts[0]
     url = _with_full_scheme(endpoints.strip())
     scheme = _scheme(url)
@@ -66,7 +68,9 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
     url, direct = _taken_out(url, "direct")
     kind = scheme.partition("+")[0]
     if direct is not None and kind != "postgresql":
-        raise ValueError("direct= applies only to PostgreSQL behind a pooler; remove it from this address")
+        raise ValueError(
+            "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
+        )
     fence_floor = 0 if floor is None else _fence_floor(floor)
     if kind == "memory":
         return StoreAddress(url, shown_address(url), _memory(url), fence_floor)
@@ -108,7 +112,8 @@ def sql_address(url: str) -> str:
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCHRONOUS:
         raise ValueError(
-            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: write " f"{kind}://{_rest(shown_address(url))}"
+            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: write "
+            f"{kind}://{_rest(shown_address(url))}"
         )
     if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
         url = f"postgresql+psycopg://{_rest(url)}"  # SQLAlchemy's default driver varies

@@ -55,10 +55,6 @@ class Refusal(Exception):
         self.holders = holders
         self.extra = extra
 
-    def again(self) -> Refusal:
-        """Return a copy of this refusal, since an exception that is raised twice accumulates both tracebacks."""
-        return Refusal(self.code, self.detail, holders=self.holders, **self.extra)
-
 
 def overloaded(detail: str) -> Refusal:
     """Build the refusal for a temporary overload, after which a retry may succeed."""
@@ -68,9 +64,13 @@ def overloaded(detail: str) -> Refusal:
 def session_gone(ended: str | None) -> Refusal:
     """Build the refusal for a session that has ended or, if `ended` is None, is unknown."""
     if ended is None:
-        return Refusal(Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session")
+        return Refusal(
+            Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session"
+        )
     how = "was closed" if ended == "released" else "has expired"
-    return Refusal(Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended)
+    return Refusal(
+        Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended
+    )
 
 
 def not_held(ended: str | None) -> Refusal:
@@ -89,7 +89,7 @@ SETTLED: Final = "the request id was already settled (acknowledged); use a highe
 OTHER_BODY: Final = "the request id was already used for a different request"
 
 
-def waited_in_vain(detail: str = "waited in vain") -> Refusal:
+def waited_in_vain(detail: str = "the wait timed out") -> Refusal:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refusal(Code.WAIT_TIMEOUT, detail)
 
@@ -177,6 +177,7 @@ class Granted:
 @dataclass(frozen=True, slots=True)
 class HolderView:
     """The holder of a lock, as a store reports it."""
+
     token: int
     session_ref: str
     owner: str | None
@@ -186,6 +187,7 @@ class HolderView:
 @dataclass(frozen=True, slots=True)
 class WaiterView:
     """A queued acquire request, as a store reports it."""
+
     session_ref: str
     owner: str | None
     keys: tuple[str, ...]

@@ -1,8 +1,7 @@
 """The guarantees of each store, from which docs/reference/capabilities.md and `holdfast capabilities` are generated.
 
-Invariant: a guarantee holds after a crash and a restart of the store itself, configured as its documentation recommends. The
-values of a capability are ordered, weakest first: a requirement is also met by a stronger value. This module loads the code of
-no store.
+A guarantee must hold after a crash and restart of the store, configured as its documentation recommends. The levels of a
+capability are ordered, and a stronger level also meets a requirement. This module imports no store.
 """
 
 from __future__ import annotations
@@ -85,9 +84,7 @@ class Calls(Ordered):
 
     LOCKS = "locks"  # exclusive locks only
     ONCE = "once"  # once, complete, resolve, closures
-    ALL = (
-        "all"  # also shared locks, checkpoints, on_unclean, watch, history, force
-    )
+    ALL = "all"  # also shared locks, checkpoints, on_unclean, watch, history, force
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +326,7 @@ def as_markdown() -> str:
         "The address in `connect` selects the store of the locks. The stores differ in what they guarantee. A "
         "guarantee holds after a",
         'crash and a restart of the store. `connect(..., require="fencing=global")` refuses a store that guarantees less.',
-        "`holdfast capabilities URL` shows one store. [Crash tests](../internals/testing.md) measure the effects.",
+        "`holdfast capabilities URL` shows one store. [Crash tests](../internals/testing.md#what-you-use-today) measure the effects.",
         "",
         "| " + " | ".join(["capability", *head[1:]]) + " |",
         "| " + " | ".join("---" for _ in head) + " |",

@@ -9,7 +9,7 @@ does harm:
 After such a loss the store has nothing else that has certainly risen, and it ends leases by this clock anyway (`clock=wall` in
 `capabilities.py`). Fences can fall only if data was lost AND the clock was set back; `fence_floor` in the address is for that
 case. A counter of an earlier version, which began at 1, continues by one until a floor raises it, because columns with such
-fences may be small. It knows no store.
+fences may be small.
 """
 
 from __future__ import annotations

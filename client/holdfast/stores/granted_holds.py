@@ -4,11 +4,10 @@
     time 1  the worker's session is older than that, so it still exists and is renewed; the lock is free, and another worker gets it
     time 2  without a comparison the first worker would continue for ever
 
-Rules:
+Invariants:
 * A hold is removed from this list when its release is SENT, so that a renewal that overtakes the release reports no loss.
 * If a renewal finds holds missing, it asks `still_held` once more before it treats them as lost.
 * The list is limited. A hold that drops out of it is not compared.
-It knows no store.
 """
 
 from __future__ import annotations

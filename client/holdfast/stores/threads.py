@@ -1,8 +1,7 @@
 """A small pool of threads for the blocking calls of one client.
 
-Rules: the number of threads and the length of their queue are fixed. At the limit a call is refused at once (`overloaded`), and
-had no effect. The threads are daemons, so that a server that hangs does not keep the process from ending. If a caller is
-cancelled, a call that has started runs to its end, and one that has not is dropped.
+When the queue is full, a call is refused with `overloaded`. The threads are daemons, so that a hung server cannot keep the
+process alive. If a caller is cancelled, a running call finishes and a queued one is dropped.
 """
 
 from __future__ import annotations

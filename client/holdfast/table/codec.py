@@ -1,18 +1,15 @@
 """Versioned msgpack encoding of log entries and operations.
 
-Invariant: decoding is total. The log and other nodes may pass in any bytes. An operation that cannot be read becomes
-`Malformed`, which the machine refuses at its origin. An entry that cannot be read becomes an empty one, which changes nothing,
-on all replicas alike. Types and ranges of integers are those of the structs in `operations.py`; all other limits are in
-`validation.py`. Encoding is total too: text that UTF-8 cannot encode is passed on unchanged, and the machine refuses it.
+Decoding never raises. An invalid operation becomes `Malformed`, which the machine refuses. An invalid entry becomes an empty
+one, on all replicas alike. The structs in `operations.py` check types and integer ranges; `validation.py` checks the rest.
+Encoding passes lone surrogates through, for the machine to refuse.
 
-Layout: an entry is `[level, term, elapsed_ms, [[node, boot, sequence, operation], ...], wall_ms]`; an operation is
-`[tag, field, ...]`. The level is the format level at which the entry was written (`levels.py`); a version that does not know this
-level cannot read the entry. A new field goes to the end, and older entries stay readable. A changed meaning takes a new tag and a
-new level.
+An entry is `[level, term, elapsed_ms, [[node, boot, sequence, operation], ...], wall_ms]`, and an operation is `[tag, field,
+...]`. A version cannot read entries of a format level that it does not support. Append new fields at the end, so that older
+entries stay readable. A change of meaning needs a new tag and a new level.
 
-The node that receives an operation encodes it once, and each node that applies it decodes it once. In between it is `Encoded`:
-bytes that the leader checks and copies. A valid entry is decoded in one step in C. If anything is wrong, each of its operations
-is decoded by itself. Both ways read the same structs.
+The receiving node encodes an operation once, the leader validates and copies its bytes, and each replica decodes it once. A
+valid entry is decoded in a single call; otherwise its operations are decoded one by one.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ from functools import partial
 from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import astuple
 
 from holdfast.table.levels import HIGHEST, LEVEL_MAX, LOWEST
 from holdfast.table.operations import (
@@ -77,19 +75,9 @@ _UNREADABLE: Final = (ValueError, RecursionError)
 def encode_operation(operation: Operation) -> Encoded:
     """Encode an operation as msgpack, omitting default lock terms."""
     fields: Operation | tuple[Any, ...] = operation
-    if type(operation) is Acquire and (terms := operation.terms).attempt is None:
-        fields = (
-            _ACQUIRE,
-            operation.keys,
-            operation.session,
-            operation.ttl_ms,
-            operation.wait_ms,
-            operation.request_id,
-            operation.settled,
-            operation.owner,
-            operation.context,
-        )
-        if terms is not PLAIN and terms != PLAIN:
+    if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
+        fields = (_ACQUIRE, *values[:-1])
+        if (terms := operation.terms) is not PLAIN and terms != PLAIN:
             fields += (encode_terms(terms),)
     try:
         return Encoded(_encode(fields))
@@ -98,6 +86,7 @@ def encode_operation(operation: Operation) -> Encoded:
 
 
 _ACQUIRE: Final = Acquire.__struct_config__.tag
+_LEVEL_1_TERMS_FIELDS: Final = 5
 
 
 def decode_operation(encoded: Encoded | bytes) -> Operation:
@@ -133,9 +122,14 @@ def _from_primitives(raw: Any) -> Operation:
 
 
 def encode_terms(terms: Terms) -> list[Any]:
-    """Return the fields of `terms`, omitting an absent attempt: levels below 5 do not have that field."""
+    """Return the fields of `terms`, omitting trailing defaults that earlier format levels cannot decode."""
     primitives: list[Any] = msgspec.to_builtins(terms)
-    return primitives[:-1] if terms.attempt is None else primitives
+    defaults = terms.__struct_defaults__
+    while (
+        len(primitives) > _LEVEL_1_TERMS_FIELDS and primitives[-1] == defaults[len(primitives) - 1]
+    ):
+        primitives.pop()
+    return primitives
 
 
 def decode_terms(raw: object) -> Terms:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from holdfast.table.limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
@@ -67,6 +66,7 @@ class NoLongerKept(LookupError):
 
 class EventLog:
     """An append-only log of lock events, stored as sealed, hash-chained blocks plus one open block."""
+
     __slots__ = (
         "before",
         "blocks",
@@ -149,9 +149,11 @@ class EventLog:
     def read(self, after: int, limit: int) -> list[Record]:
         """Return up to `limit` events after revision `after`, or raise `NoLongerKept` if some were dropped."""
         if after + 1 < self.first_revision:
-            raise NoLongerKept(f"events were dropped; the oldest retained revision is {self.first_revision}")
+            raise NoLongerKept(
+                f"events were dropped; the oldest retained revision is {self.first_revision}"
+            )
         found: list[Record] = []
-        for block in self.blocks[self._index_of(after + 1) :]:
+        for block in self.blocks[self.find_block(after + 1) :]:
             found += records_of(block)[max(0, after + 1 - block.first) :]
             if len(found) >= limit:
                 return found[:limit]
@@ -161,23 +163,15 @@ class EventLog:
         )
         return found + [_record(revision, raw) for revision, raw in open_records]
 
-    def of_key(self, key: str, after: int) -> Iterator[Record]:
-        """Yield the events of `key` after revision `after`, without decoding blocks that lack the key."""
-        needle = pack(key)
-        for block in self.blocks[self._index_of(after + 1) :]:
-            if needle in block.packed:
-                yield from (
-                    each for each in records_of(block) if each.revision > after and key in each.keys
-                )
-        for revision, raw in enumerate(self.open, self.open_first):
-            if revision > after and key in raw[4]:
-                yield _record(revision, raw)
+    def of_key(self, key: str, after: int) -> list[Record]:
+        """Return all retained events of `key` after revision `after`."""
+        return self.some_of_key(key, after, len(self.blocks))[0]
 
     def some_of_key(self, key: str, after: int, blocks_max: int) -> tuple[list[Record], int]:
         """Return the events of `key` from at most `blocks_max` matching blocks, and the last revision searched."""
         needle = pack(key)
         found: list[Record] = []
-        for block in self.blocks[self._index_of(after + 1) :]:
+        for block in self.blocks[self.find_block(after + 1) :]:
             if needle not in block.packed:
                 continue
             if blocks_max == 0:
@@ -191,7 +185,7 @@ class EventLog:
                 found.append(_record(revision, raw))
         return found, max(after, self.last_revision)
 
-    def _index_of(self, revision: int) -> int:
+    def find_block(self, revision: int) -> int:
         """Return the index of the block that contains `revision`, or the number of sealed blocks if it is in the open block."""
         if revision >= self.open_first:
             return len(self.blocks)

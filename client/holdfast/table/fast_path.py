@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Final
+
+from msgspec import Struct
 
 from holdfast import wire
 from holdfast.table.attempts import check_room
@@ -17,11 +19,11 @@ from holdfast.table.limits import INCARNATION_TOKENS_MAX, KEY_CHARS_SURELY_SHORT
 from holdfast.table.operations import (
     PLAIN,
     Acquire,
+    Attempt,
     CloseSession,
     Operation,
     Origin,
     Release,
-    RenewSession,
     Terms,
 )
 from holdfast.table.outcomes import Closed, Granted, Queued, Released
@@ -30,28 +32,18 @@ from holdfast.table.state import Out, State
 from holdfast.table.table import dequeue, enqueue
 from holdfast.table.validation import CONTEXT_CHARS_SURELY_SHORT, OWNER_CHARS_SURELY_SHORT
 
+_HANDLED_FIELDS: Final[dict[type[Struct], str]] = {
+    Acquire: "keys session ttl_ms wait_ms request_id settled owner context terms",
+    Attempt: "key digest recover",
+    Release: "session token",
+    CloseSession: "session",
+}
+"""The operation fields that the fast path handles. `Terms` needs no entry, because it is compared as a whole with its default."""
 
-def admit(state: State, operations: Sequence[tuple[Origin, Operation]]) -> bool:
-    """Advance past all of these operations if each continues the present boot of its node, and none renews a session. False:
-    nothing has changed."""
-    last = state.origins.last
-    reached: dict[str, tuple[int, int]] = {}
-    node: str | None = None
-    boot = sequence = 0
-    for (name, its_boot, its_sequence), operation in operations:
-        if name != node:
-            if node is not None:
-                reached[node] = (boot, sequence)
-            if name not in last:
-                return False
-            node, (boot, sequence) = name, reached.get(name) or last[name]
-        sequence += 1
-        if its_sequence != sequence or its_boot != boot or type(operation) is RenewSession:
-            return False
-    if node is not None:
-        last.update(reached)
-        last[node] = (boot, sequence)
-    return True
+IS_ENABLED: Final = all(
+    set(kind.__struct_fields__) == set(names.split()) for kind, names in _HANDLED_FIELDS.items()
+)
+"""Whether the fast path handles every field of its operation types. A new field disables it until that field is handled too."""
 
 
 def applying(
@@ -67,7 +59,7 @@ def applying(
     checkpoints, history, event_log = state.checkpoints, state.history, state.event_log
     limits, tally, totals = state.limits, state.tally, state.totals
     now_ms, wall_ms = state.cluster_time_ms, state.wall_ms
-    if limits.quotas:
+    if limits.quotas or not IS_ENABLED:
         yield from operations
         return
     for addressed in operations:

@@ -28,6 +28,7 @@ UNRANKED_MAX: Final = 2_000
 
 class History:
     """Bounded records of how recent holds and sessions ended."""
+
     __slots__ = (
         "ended_order",
         "ended_sessions",

@@ -33,7 +33,9 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
     refusal = _not_exclusive(hold)
     if refusal is None and type(operation) is CompleteKeys:
         if not operation.keys or not set(operation.keys).issubset(keys):
-            refusal = conflict("keys", "keys must belong to this hold; an attempt can complete only its first key")
+            refusal = conflict(
+                "keys", "keys must belong to this hold; an attempt can complete only its first key"
+            )
         keys = tuple([key for key in keys if key in operation.keys])
     if refusal is None and attempt is None:
         refusal = check_room(state, len(keys), len(keys) * len(operation.result.encode()))
@@ -119,4 +121,6 @@ def _completed_before(state: State, operation: Complete) -> Completed | Refused:
 def _not_exclusive(hold: Hold) -> Refused | None:
     if hold.terms.mode == "exclusive":
         return None
-    return conflict("token", "checkpoint and complete require an exclusive hold, but this hold is shared")
+    return conflict(
+        "token", "checkpoint and complete require an exclusive hold, but this hold is shared"
+    )

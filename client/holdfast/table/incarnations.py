@@ -1,14 +1,12 @@
 """Preparation of a restored backup for a new incarnation: a token range above all earlier tokens.
 
-The backup does not know what happened after it, but it did happen: tokens were granted, holds ended, callers got responses. So:
+The cluster kept granting tokens after the backup was taken, so a restore does the following, identically on every node:
 
-* Tokens, fences of shared phases and revisions continue above everything that the previous incarnation can ever have given out.
-* Records of holds that ended cleanly are deleted, and the horizon says so, because a later hold of that key may have ended
-  otherwise. Records of holds that ended uncleanly, and closed keys, stay.
-* Waiters are removed, and `origins` begins anew, because the nodes start with boot 1.
-* A session that is kept gets its whole lease again. Holds that are not kept end as if their session had expired.
-
-Invariant: pure, and the same on every node: the result depends on the arguments alone.
+* Tokens, shared fences and revisions continue above anything that the previous incarnation could have issued.
+* Records of clean ends are deleted and the horizon is raised, because a later hold may have ended differently. Records of
+  unclean ends, and closed keys, are kept.
+* Waiters are removed and origins are reset, because the nodes restart at boot 1.
+* Kept sessions get a full new lease. Holds that are not kept end as expired.
 """
 
 from __future__ import annotations

@@ -63,7 +63,6 @@ def _check_holds(state: State) -> None:
                 _require(shares, f"shared hold {token} is missing from one of its keys")
         last = token
     _require(last <= state.last_token, "a hold has a token not yet issued (G2)")
-    _require(state.last_token & INCARNATION_TOKENS_MAX >= 0, "the token counter is negative")
 
 
 def _check_standing(state: State) -> None:
@@ -258,7 +257,9 @@ def _check_tally(state: State) -> None:
     doubts = sum(each.by != "done" and each.digest is not None for each in state.closures.values())
     _require(tally.attempts_in_doubt == doubts, "wrong count of attempts in doubt")
     results = (closure.result or "" for closure in state.closures.values())
-    _require(tally.done_bytes == sum(len(each.encode()) for each in results), "wrong size of results")
+    _require(
+        tally.done_bytes == sum(len(each.encode()) for each in results), "wrong size of results"
+    )
     notes = sum(len(note.value.encode()) for note in state.checkpoints.values())
     _require(tally.checkpoint_bytes == notes, "wrong total size of checkpoints")
     counted = (tally.quota_sessions, tally.quota_holds, tally.quota_waiters)

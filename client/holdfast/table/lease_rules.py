@@ -29,7 +29,9 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> No
     session = state.sessions[hold.session]
     expected_ms = operation.deadline_ms
     if expected_ms is not None and session.deadline_ms != expected_ms:
-        out.append((origin, conflict("deadline_ms", "the lease changed concurrently; read it again")))
+        out.append(
+            (origin, conflict("deadline_ms", "the lease changed concurrently; read it again"))
+        )
         return
     session.ttl_ms = operation.ttl_ms
     session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
@@ -78,7 +80,9 @@ def _found(state: State, session: str, token: int) -> tuple[Hold | None, Refused
         ended_session, ended = state.history.endings.get(token, (None, None))
         return None, not_held(ended if ended_session == session else None)
     if not state.sessions[session].implicit or hold.terms.mode != "exclusive":
-        return None, conflict("session", "the operation requires an exclusive hold with an implicit session")
+        return None, conflict(
+            "session", "the operation requires an exclusive hold with an implicit session"
+        )
     return hold, None
 
 

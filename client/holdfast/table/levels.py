@@ -7,9 +7,9 @@ also in their snapshots; and a version that does not know a level never reads da
     level  since  what it brings
     1      0.1    entries of version 1, snapshots of version 2
     2      0.1    entries say at which level they were written; the state and its snapshots (version 3) know their level
-    3      0.1    a refusal names a hundred holders, or steps of a circle, at the most; a force-release can be confined to prefixes;
-                  a lease can be set anew, and a hold be replaced (the Redis port)
-    4      0.1    the log says who belongs to the cluster, and may change it (raft/membership/reconfiguration.py)
+    3      0.1    a refusal names a hundred holders, or deadlock edges, at most; a force-release can be confined to prefixes;
+                  a lease can be reset, and a hold be replaced (the Redis port)
+    4      0.1    cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
     5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
@@ -82,14 +82,17 @@ class Levels:
             return None
         if level > self.highest and self.held:
             return (
-                f"has format level {level}, but format_level_max limits this node to {self.highest}; a cluster's level " "cannot be lowered: remove format_level_max"
+                f"has format level {level}, but format_level_max limits this node to {self.highest}; a cluster's level "
+                "cannot be lowered: remove format_level_max"
             )
         if level > self.highest:
             return (
-                f"has format level {level}, but this version of holdfast supports levels up to {self.highest}; start " "the newer version that wrote it"
+                f"has format level {level}, but this version of holdfast supports levels up to {self.highest}; start "
+                "the newer version that wrote it"
             )
         return (
-            f"has format level {level}, but this version of holdfast supports levels from {self.lowest} on; upgrade one " "version at a time, and let each take a snapshot"
+            f"has format level {level}, but this version of holdfast supports levels from {self.lowest} on; upgrade one "
+            "version at a time, and let each take a snapshot"
         )
 
 

@@ -1,6 +1,6 @@
 """The state machine of the lock table: replicas that apply the same log entries reach the same state.
 
-Invariant: pure and total. No clock, no randomness, no I/O; nothing raises; entries say how much time has passed. Order within
+Invariant: applying is deterministic. No clock, no randomness, no I/O; nothing raises; entries say how much time has passed. Order within
 one entry:
 
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
@@ -32,8 +32,16 @@ from itertools import islice
 from typing import Any, Final
 
 from holdfast import wire
-from holdfast.table import fast_path as ordinary
-from holdfast.table import holder_rules, lease_rules, levels, operator_rules, rules, snapshot, views
+from holdfast.table import (
+    fast_path,
+    holder_rules,
+    lease_rules,
+    levels,
+    operator_rules,
+    rules,
+    snapshot,
+    views,
+)
 from holdfast.table.closed_views import closed_view
 from holdfast.table.event_log import EventLog
 from holdfast.table.limits import ELAPSED_MS_MAX, Limits
@@ -126,6 +134,7 @@ class Counts:
 
 class Machine:
     """The deterministic lock state machine, which applies log entries and answers read-only queries."""
+
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 -- frozen
         self.state = State(limits)
 
@@ -151,7 +160,7 @@ class Machine:
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
             yield from rules.expire(state, record, out) or ()
             yield
-        for origin, operation in ordinary.applying(state, rest, out):
+        for origin, operation in fast_path.applying(state, rest, out):
             if state.level < levels.HIGHEST and levels.needed(operation) > state.level:
                 # Refuse the operation exactly as an older version would.
                 rules.malformed(state, origin, Malformed("unknown operation"), out)
@@ -185,8 +194,6 @@ class Machine:
         Returns the remaining operations, and the origins that reveal a node restart.
         """
         state = self.state
-        if ordinary.admit(state, entry.operations):
-            return entry.operations, ()
         admit = state.origins.admit
         rest: list[tuple[Origin, Operation]] = []
         newer_boots: list[Origin] = []

@@ -1,10 +1,9 @@
 """The operations of the lock table and the log entry that carries them, as immutable values.
 
-Each operation has an origin as its address. So it acts once, however often it is forwarded, and the node whose caller waits finds
-the outcome when it applies the entry.
+Each operation has a unique origin. It therefore takes effect once however often it is forwarded, and the originating node can
+match the outcome to its waiting caller.
 
-Operations are structs of msgspec: `codec.py` decodes them, with checks of types and ranges, in C. The order of the fields and the
-tags are the format; `codec.py` says how it may grow.
+The tags and the field order of these structs are the log format. `codec.py` explains how to extend it.
 """
 
 from __future__ import annotations
@@ -82,6 +81,7 @@ class Origin(NamedTuple):
 
 class OpenSession(_Travels, tag=1, frozen=True):
     """An operation that opens a session with a lease of `ttl_ms`."""
+
     session: str
     ttl_ms: Integer
     owner: str | None = None
@@ -89,11 +89,13 @@ class OpenSession(_Travels, tag=1, frozen=True):
 
 class RenewSession(_Travels, tag=2, frozen=True):
     """An operation that restarts the lease of a session."""
+
     session: str
 
 
 class CloseSession(_Travels, tag=3, frozen=True):
     """An operation that ends a session, releasing its holds and cancelling its waits."""
+
     session: str
 
 
@@ -118,6 +120,7 @@ class Acquire(_Travels, tag=4, frozen=True):
 
 class Release(_Travels, tag=5, frozen=True):
     """An operation that releases the hold with the given token."""
+
     session: str
     token: Integer
 

@@ -13,6 +13,7 @@ from holdfast.table.operations import Origin
 
 class OriginBook:
     """The last applied boot and sequence number of each node, for deduplicating operations."""
+
     __slots__ = ("last",)
 
     def __init__(self) -> None:

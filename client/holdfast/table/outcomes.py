@@ -84,6 +84,7 @@ class Holder(Value, frozen=True, gc=False):
 
 class WaiterView(Value, frozen=True, gc=False):
     """A read-only view of a queued acquire request."""
+
     session: str
     owner: str | None
     keys: tuple[str, ...]
@@ -143,6 +144,7 @@ class Explanation(Value, frozen=True, gc=False):
 
 class SessionOpened(Value, frozen=True, gc=False):
     """The outcome of opening a session."""
+
     session: str
     ttl_ms: int
     remaining_ms: int
@@ -158,6 +160,7 @@ class Renewed(Value, frozen=True, gc=False):
 
 class Closed(Value, frozen=True, gc=False):
     """The outcome of closing a session, with the tokens that it released."""
+
     released: tuple[int, ...]
 
 
@@ -191,6 +194,7 @@ class Queued(Value, frozen=True, gc=False):
 
 class Released(Value, frozen=True, gc=False):
     """The outcome of a successful release."""
+
     token: int
 
 
@@ -203,6 +207,7 @@ class Completed(Value, frozen=True, gc=False):
 
 class Checkpointed(Value, frozen=True, gc=False):
     """The outcome of storing a checkpoint."""
+
     token: int
 
 

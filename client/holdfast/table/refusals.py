@@ -77,12 +77,16 @@ def not_held(ended: Ended | None) -> Refused:
 def session_ended(ended: Ended) -> Refused:
     """Build the refusal for a request in a session that has ended."""
     how = {"expired": "has expired", "forced": "was ended by an operator"}.get(ended, "was closed")
-    return Refused(Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended)
+    return Refused(
+        Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended
+    )
 
 
 def no_such_session() -> Refused:
     """Build the refusal for an unknown session id."""
-    return Refused(Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session")
+    return Refused(
+        Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session"
+    )
 
 
 def wait_ended(detail: str) -> Refused:

@@ -87,7 +87,9 @@ def _giving_up(state: State, session: Session, waiters: list[Waiter], out: Out) 
         dequeue(state, waiter)
         if session.implicit:  # without a lease, the session would never expire
             del state.sessions[session.id]
-        out.append((waiter.attachment, wait_ended("the client abandoned the request by settling its id")))
+        out.append(
+            (waiter.attachment, wait_ended("the client abandoned the request by settling its id"))
+        )
         changed.update(dict.fromkeys(waiter.keys))
         yield
     yield from promote(state, changed, out) or ()
@@ -98,7 +100,12 @@ def repeat(
 ) -> None:
     """Respond to a retried acquire with its stored outcome, or attach the retry to the queued waiter."""
     if request.fingerprint is not None and request.fingerprint != fingerprint_of(operation):
-        out.append((origin, conflict("request_id", "the request id was already used for a different request")))
+        out.append(
+            (
+                origin,
+                conflict("request_id", "the request id was already used for a different request"),
+            )
+        )
     elif request.waiter is not None:
         _attach(state, request.waiter, origin, operation.wait_ms, out)
     elif request.hold is not None:

@@ -270,7 +270,9 @@ def _ask(
             elif len(book.by_id) >= state.limits.request_ids_per_session_max:
                 refusal = no_room(state, book)
         if session.implicit:
-            refusal = conflict("session", "an implicit session allows only one acquire; use a new id")
+            refusal = conflict(
+                "session", "an implicit session allows only one acquire; use a new id"
+            )
         if refusal is not None:
             out.append((origin, refusal))
             return

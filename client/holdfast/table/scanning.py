@@ -1,8 +1,7 @@
 """Incremental, paginated listing of the keys in the lock table.
 
-Invariant: the page shows one moment, that of the last step. The keys are copied at the beginning, which is quick, and then
-searched some thousand at a time; changes in between are read from the event log. If a step finds another state than the last
-one (the node has loaded a snapshot), the search starts again. Pure. The caller decides what runs between two steps.
+A page is consistent as of the last step. The scan copies the keys at the start, filters a few thousand per step, and reads
+intervening changes from the event log. It restarts if a snapshot replaces the state.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Serialization of the lock table's state as a msgpack snapshot, versioned by format level.
 
-Rules:
+Invariants:
 * Canonical: replicas in equal states write equal bytes, whether they replayed the log or loaded a snapshot. Heaps, indexes and
   queues are left out, because they can be rebuilt and may contain old items. Everything else is written in the order of its dict,
   which the log alone determines.
@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final
 
 import msgpack
+from msgspec.structs import astuple
 
 from holdfast.table import quotas
 from holdfast.table.codec import decode_terms, encode_terms
@@ -130,7 +131,8 @@ class _Sections:
         self.version = self._stream.unpack()
         if type(self.version) is int and self.version > VERSION:
             raise SnapshotUnreadable(
-                f"the snapshot has version {self.version}, but this version of holdfast reads versions up to {VERSION}; " "start the newer version that wrote it"
+                f"the snapshot has version {self.version}, but this version of holdfast reads versions up to {VERSION}; "
+                "start the newer version that wrote it"
             )
         if self.version not in (LEVEL_1_VERSION, VERSION):
             raise ValueError(f"version {self.version!r}")
@@ -212,7 +214,7 @@ def _level(value: object) -> int:
     if type(value) is not int or not 1 < value <= LEVEL_MAX:
         raise ValueError(f"level {value!r}")
     if (why_not := KNOWN.why_not(value)) is not None:
-        raise SnapshotUnreadable(f"it {why_not}")
+        raise SnapshotUnreadable(f"the snapshot {why_not}")
     return value
 
 
@@ -419,7 +421,7 @@ def _encode_fingerprint(fingerprint: Fingerprint) -> list[Any]:
 
 
 def _encode_refused(refused: Refused) -> list[Any]:
-    holders = [list(_fields(holder)) for holder in refused.holders]
+    holders = [astuple(holder) for holder in refused.holders]
     return [
         str(refused.code),
         refused.detail,
@@ -428,15 +430,10 @@ def _encode_refused(refused: Refused) -> list[Any]:
         refused.ended,
         holders,
         refused.queue_length,
-        None if refused.closed is None else list(_fields(refused.closed)),
-        [list(_fields(step)) for step in refused.cycle],
+        None if refused.closed is None else astuple(refused.closed),
+        [astuple(step) for step in refused.cycle],
         *((refused.more_holders,) if refused.more_holders else ()),
     ]
-
-
-def _fields(record: Holder | ClosedView | Blocked) -> Iterator[Any]:
-    """Return the field values of a flat struct in constructor order."""
-    return (getattr(record, name) for name in record.__struct_fields__)
 
 
 def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestBook:

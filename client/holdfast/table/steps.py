@@ -1,8 +1,8 @@
 """Helpers that split long lock table work into steps, so that the event loop can run in between.
 
-Invariant: a function is written once, as a generator with a `yield` after each piece of some microseconds. `begin` does the
-first pieces at once, which is nearly always everything. The rest goes back to the caller, up to `Machine.applying`, which
-finishes it before the next operation. So steps change when something is done, but never the order, and no outcome.
+Long work is a generator that yields every few microseconds. Its first steps run immediately, which nearly always completes it.
+The rest is returned up to the machine, which finishes it before the next operation. Pausing therefore changes neither the order
+of work nor any outcome.
 """
 
 from __future__ import annotations

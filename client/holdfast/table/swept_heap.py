@@ -1,11 +1,10 @@
 """A heap that removes stale items incrementally, so that no single update is slow.
 
-An item that ends before its turn stays in the heap until it comes up. Clearing a heap of a million items at once takes a third of
-a second. So the old heap is set aside, and each later change takes a few items from its end, where the order of a heap allows it,
-and keeps the current ones. Meanwhile the smallest item is the smaller of the two first ones.
+A deleted item stays in the heap until it is popped, and rebuilding a heap of a million items would take a third of a second.
+Instead, the old heap is set aside, and each later update moves a few current items from its tail to a new heap. Meanwhile, the
+minimum is the smaller of the two heads.
 
-Invariant: items are totally ordered, so that the order in which they come up does not depend on how they are stored. The caller
-says with `living` which items are current.
+Items must be totally ordered, so that the pop order does not depend on how they are stored.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Range checks for the fields of lock table operations.
 
-The HTTP layer checks first and has the better messages. The machine checks again, because the log must not bring in values that
-it cannot store.
-
-Invariant: pure functions from an operation to a refusal or None.
+The API layer validates requests first. The machine checks again, so that the log cannot introduce values that it cannot store.
 """
 
 from __future__ import annotations
@@ -57,7 +54,9 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     if count > 1 and len(set(keys)) != count:
         return bad_request("keys", "a key is listed twice")
     if not 0 <= operation.wait_ms <= limits.wait_ms_max:
-        return bad_request("wait_ms", f"wait_ms must be 0 to {limits.wait_ms_max}, not {operation.wait_ms}")
+        return bad_request(
+            "wait_ms", f"wait_ms must be 0 to {limits.wait_ms_max}, not {operation.wait_ms}"
+        )
     if operation.ttl_ms is not None and (refusal := _check_ttl(operation.ttl_ms, limits)):
         return refusal
     request_id = operation.request_id
@@ -65,7 +64,9 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     if not is_plain and request_id is not None and (refusal := _check_request_id(request_id)):
         return refusal
     if operation.settled is not None and not 0 <= operation.settled <= wire.INTEGER_MAX:
-        return bad_request("settled", f"settled must be 0 to {wire.INTEGER_MAX}, not {operation.settled}")
+        return bad_request(
+            "settled", f"settled must be 0 to {wire.INTEGER_MAX}, not {operation.settled}"
+        )
     if operation.terms is not PLAIN and (refusal := _check_terms(operation.terms, keys[0])):
         return refusal
     if (owner := operation.owner) is not None and (
@@ -81,7 +82,10 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
 def _check_terms(terms: Terms, first_key: str) -> Refused | None:
     if (attempt := terms.attempt) is not None:
         if attempt.key != first_key or not attempt.digest or terms != Terms(attempt=attempt):
-            return bad_request("attempt", "an attempt must name the first key and a digest, and allows no other lock options")
+            return bad_request(
+                "attempt",
+                "an attempt must name the first key and a digest, and allows no other lock options",
+            )
         return _check_text("attempt", attempt.digest, wire.DIGEST_BYTES_MAX)
     if terms.limit is not None:
         if terms.mode != "shared":
@@ -89,12 +93,12 @@ def _check_terms(terms: Terms, first_key: str) -> Refused | None:
         if not 1 <= terms.limit <= wire.LIMIT_MAX:
             return bad_request("limit", f"limit must be 1 to {wire.LIMIT_MAX}, not {terms.limit}")
     if terms.on_unclean != "grant" and terms.mode != "exclusive":
-        return bad_request(
-            "on_unclean", "on_unclean requires mode=exclusive"
-        )
+        return bad_request("on_unclean", "on_unclean requires mode=exclusive")
     if terms.on_unclean == "delay":
         if not 1 <= terms.delay_ms <= wire.DELAY_MS_MAX:
-            return bad_request("delay_ms", f"delay_ms must be 1 to {wire.DELAY_MS_MAX}, not {terms.delay_ms}")
+            return bad_request(
+                "delay_ms", f"delay_ms must be 1 to {wire.DELAY_MS_MAX}, not {terms.delay_ms}"
+            )
     elif terms.delay_ms != 0:
         return bad_request("delay_ms", "delay_ms requires on_unclean=delay")
     return None
@@ -150,7 +154,9 @@ def check_key(key: str) -> Refused | None:
 def check_new_session(session: str) -> Refused | None:
     """Return a refusal if the id for a new session is invalid, or None."""
     if not 0 < len(session) <= wire.SESSION_ID_CHARS_MAX:
-        return bad_request("session", f"a session id needs 1 to {wire.SESSION_ID_CHARS_MAX} characters")
+        return bad_request(
+            "session", f"a session id needs 1 to {wire.SESSION_ID_CHARS_MAX} characters"
+        )
     if FORBIDDEN_CHARACTERS.search(session):
         return bad_request("session", "the session id contains a control character")
     return None
@@ -159,7 +165,9 @@ def check_new_session(session: str) -> Refused | None:
 def _check_ttl(ttl_ms: int, limits: Limits) -> Refused | None:
     if limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max:
         return None
-    return bad_request("ttl_ms", f"ttl_ms must be {limits.ttl_ms_min} to {limits.ttl_ms_max}, not {ttl_ms}")
+    return bad_request(
+        "ttl_ms", f"ttl_ms must be {limits.ttl_ms_min} to {limits.ttl_ms_max}, not {ttl_ms}"
+    )
 
 
 def _check_text(field: str, text: str | None, bytes_max: int) -> Refused | None:
@@ -185,9 +193,13 @@ def _check_request_id(request_id: int | str) -> Refused | None:
     if isinstance(request_id, int):
         if 0 <= request_id <= wire.INTEGER_MAX:
             return None
-        return bad_request("request_id", f"request_id must be 0 to {wire.INTEGER_MAX}, not {request_id}")
+        return bad_request(
+            "request_id", f"request_id must be 0 to {wire.INTEGER_MAX}, not {request_id}"
+        )
     if FORBIDDEN_CHARACTERS.search(request_id):
         return bad_request("request_id", "request_id contains a control character")
     if 0 < len(request_id) <= wire.REQUEST_ID_CHARS_MAX:
         return None
-    return bad_request("request_id", f"request_id needs 1 to {wire.REQUEST_ID_CHARS_MAX} characters")
+    return bad_request(
+        "request_id", f"request_id needs 1 to {wire.REQUEST_ID_CHARS_MAX} characters"
+    )

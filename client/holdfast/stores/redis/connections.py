@@ -1,11 +1,10 @@
 """Redis connection handling for redis-py 5.2 and later, and classification of server errors.
 
-Rules:
+Invariants:
 * The retries of the library are switched off. The client decides what may be retried, under the request id.
 * A connection with any error is closed: a response may still arrive on it, and another server may have taken over.
 * An error is definite only if Redis finds it before a script, or at its first write (`CAUSES` lists these). Any other error may
   come after a write, so the effect of the script is unknown.
-It knows no locks.
 """
 
 from __future__ import annotations
@@ -140,9 +139,7 @@ def at_first_write(told: str) -> TurnedDown:
     found = _CODE.search(told)
     if found is None:
         return TurnedDown(NO_RIGHT if _NO_RIGHT.search(told) else REFUSED, told.strip())
-    return TurnedDown(
-        found[1], told[found.start() :].strip()
-    )  # drop the line number prefix
+    return TurnedDown(found[1], told[found.start() :].strip())  # drop the line number prefix
 
 
 def _code_of(error: exceptions.RedisError) -> str | None:

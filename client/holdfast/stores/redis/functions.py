@@ -1,6 +1,6 @@
 """The Lua prelude shared by all Redis scripts: a probing first write, and helpers for sessions, holds and queues.
 
-Rules:
+Invariants:
 * A script takes effect as a whole or not at all. If the server refuses writes for reasons of its own (a replica, too few
   replicas, a full disk, no memory), it does so at the first write of a script, and never later. So the first write changes
   nothing, and its refusal is definite.
@@ -42,7 +42,7 @@ if refused then return cjson.encode({refused = refused}) end
 ADDS: Final = (
     _FIRST_WRITE
     + """
--- Out of memory: what is new is refused where it would begin; the rest goes on.
+-- When memory is full, only new sessions and requests are refused.
 local full = refusal_of('ZADD', P .. 'nothing', 'XX', 0, '')
 local refused = full and refusal_of('DEL', P .. 'nothing')
 if refused then return cjson.encode({refused = refused}) end
@@ -60,9 +60,9 @@ local function problem(code, detail, more)
 end
 local function gone(sid)
   local ended = call('GET', P .. 'es:' .. sid)
-  if not ended then return problem('no_such_session', 'no session of this id is open', {{field = 'session'}}) end
+  if not ended then return problem('no_such_session', 'unknown session id; open a session first', {{field = 'session'}}) end
   local how = ended == 'released' and 'was closed' or 'has expired'
-  return problem('session_expired', 'the session ' .. how .. '; all it held has ended', {{ended = ended}})
+  return problem('session_expired', 'the session ' .. how .. ' and holds no locks; open a new one', {{ended = ended}})
 end
 
 local function request_of(sid, rid)
@@ -71,7 +71,7 @@ local function request_of(sid, rid)
 end
 local function keep_request(sid, rid, request) call('HSET', P .. 'r:' .. sid, rid, cjson.encode(request)) end
 
--- Nobody holds it and nobody waits: it leaves the listing.
+-- Remove a key from the listing if it has no holder and no waiter.
 local function tidy(key)
   if call('HGET', P .. 'k:' .. key, 'ended') ~= '' and call('EXISTS', P .. 'q:' .. key) == 0 then
     call('ZREM', P .. 'inuse', key)
@@ -95,7 +95,7 @@ local function drop_waiter(number, code, detail)
   end
   return cjson.decode(w[3])
 end
--- The first living waiter of a key, and how many there are.
+-- Return the first live waiter of a key, dropping those that timed out.
 local function head(key)
   while true do
     local first = call('ZRANGE', P .. 'q:' .. key, 0, 0)[1]
@@ -103,7 +103,7 @@ local function head(key)
     local deadline = call('HGET', P .. 'w:' .. first, 'deadline')
     if deadline and tonumber(deadline) > now then return first end
     if deadline then
-      drop_waiter(first, 'wait_timeout', 'waited in vain')
+      drop_waiter(first, 'wait_timeout', 'the wait timed out')
     else
       call('ZREM', P .. 'q:' .. key, first)
     end
@@ -115,7 +115,7 @@ local function wake(keys)
     if first then call('PUBLISH', P .. 'wake', first) end
   end
 end
--- The keys of it that somebody waits for.
+-- End a hold, and return those of its keys that have waiters.
 local function end_hold(sid, token, ended)
   local waited = {{}}
   local raw = call('HGET', P .. 'sh:' .. sid, token)
@@ -161,7 +161,7 @@ local function end_session(sid, ended)
   wake(changed)
   return released
 end
--- Milliseconds left, or nil: there is no such session (any more).
+-- Return the milliseconds left of a lease, or nil if the session is unknown or expired.
 local function left_of(sid)
   local deadline = call('ZSCORE', P .. 'deadlines', sid)
   if not deadline then return nil end
@@ -174,7 +174,7 @@ end
 for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', 0, {EXPIRIES_A_SCRIPT})) do
   end_session(sid, 'expired')
 end
--- Who holds a key now (token, session, owner, milliseconds left), or nil; and its row.
+-- Return the holder of a key or nil, and the key's row.
 local function holder(key)
   local k = call('HMGET', P .. 'k:' .. key, 'token', 'session', 'owner', 'ended', 'failed')
   local left = k[1] and k[4] == '' and left_of(k[2])
@@ -184,7 +184,7 @@ end
 """
 
 NEXT_FENCE: Final = f"""
--- `forgotten.next_fence`, and what is forgotten with the fences: how the holds before have ended.
+-- The Lua form of `fence_recovery.next_fence`. After data loss it also raises the horizon.
 local function next_fence(floor)
   local last = tonumber(call('GET', P .. 'token') or '0')
   local clock = (last == 0 or last >= {FOLLOWS_CLOCK_FROM}) and now * {FENCES_PER_MS} or 0

@@ -21,9 +21,8 @@ Keys of the database, all under one prefix with one hash tag (`P`):
     ended, horizon       keys whose last hold is remembered, by token; the highest token that was forgotten
     wake                 channel: the number of a waiter whose turn it may be
 
-Instants are milliseconds of the server's clock (TIME). Every script first ends sessions that are past their deadline, a bounded
-number of them. An answer is JSON: what was asked for; {"code", "detail", ...}, a refusal of the lock; or {"refused"}, in the words
-of the server. An empty list of Lua is written as {}, which its readers iterate all the same.
+Times are milliseconds of the server's clock (TIME). Every script first ends a bounded number of expired sessions. It returns JSON:
+the result, a lock refusal {"code", "detail", ...}, or a Redis error {"refused"}. Lua encodes an empty list as {}.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ local left = left_of(sid)
 if left then
   local known = call('HGET', P .. 's:' .. sid, 'ttl')
   if known ~= ttl then
-    return problem('conflict', 'this session is open with a ttl of ' .. known .. ' ms', {field = 'ttl_ms'})
+    return problem('conflict', 'the session is already open with ttl_ms=' .. known, {field = 'ttl_ms'})
   end
   return cjson.encode({left = left})
 end
@@ -148,7 +147,7 @@ elseif tonumber(rid) <= before then
 elseif full then
   return cjson.encode({{refused = full}})
 elseif call('HLEN', P .. 'r:' .. sid) >= {REQUESTS_REMEMBERED_MAX} then
-  return problem('limit_reached', 'the limit of {REQUESTS_REMEMBERED_MAX} remembered requests of a session is reached',
+  return problem('limit_reached', 'the limit of {REQUESTS_REMEMBERED_MAX} stored requests per session is reached',
     {{limit = 'request_ids_per_session_max'}})
 end
 
@@ -181,7 +180,7 @@ if free then
   local previous = {{}}
   for i, key in ipairs(keys) do
     local last, ended = rows[i][1], rows[i][4]
-    -- Empty, and nobody holds it: its session has ended by now, or is lost.
+    -- A free key without a recorded end belonged to a session that expired or was lost.
     previous[i] = last and {{token = last, ended = ended ~= '' and ended or 'expired'}} or cjson.null
     if last and rows[i][5] == last then previous[i].failed = true end
     if last and (previous[i].failed or previous[i].ended == 'expired') then
@@ -224,9 +223,9 @@ if first and now + wait_ms > deadline then
   call('HSET', P .. 'w:' .. number, 'deadline', text(deadline))
 end
 if deadline <= now then
-  drop_waiter(number, 'wait_timeout', 'waited in vain')
+  drop_waiter(number, 'wait_timeout', 'the wait timed out')
   wake(keys)
-  return problem('wait_timeout', 'waited in vain')
+  return problem('wait_timeout', 'the wait timed out')
 end
 return cjson.encode({{waiting = true, number = tonumber(number), wait_left = deadline - now, blocked = blocked}})
 """
@@ -260,7 +259,7 @@ if not left_of(sid) then return gone(sid) end
 if call('HEXISTS', P .. 'sh:' .. sid, token) == 1 then
   release(sid, token, ARGV[3] or '')
 elseif not call('ZSCORE', P .. 'sr:' .. sid, token) then
-  return problem('not_held', 'this session holds nothing under this token')
+  return problem('not_held', 'this session holds no lock with this token')
 end
 return '{}'
 """

@@ -1,12 +1,11 @@
 """A lock store on a single Redis primary.
 
-Rules:
+Invariants:
 * No connection: `NotSent`. If the connection fails after a script was sent: `NoAnswer`, because it may have run. If the server
   answers instead of running the script (it is loading, a replica, out of memory), the call took no effect and fails at once.
 * A server that may evict these keys is refused when a session is opened, because no lock would be safe there.
 * The server may still lose data: it restarts empty, or a replica without the last grants takes over. A renewal detects this,
   because it asks for every hold that this client was granted.
-It knows connections and errors through `redis_connections.py`, and the effect of a call through `redis_scripts.py`.
 """
 
 from __future__ import annotations
@@ -84,10 +83,12 @@ OF_A_CLUSTER: Final = (
     "http://host:7601: these are the same locks."
 )
 UNSEEN: Final = (
-    "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction, or locks may be evicted. Allow the " "INFO command to have this checked automatically."
+    "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction, or locks may be evicted. Allow the "
+    "INFO command to have this checked automatically."
 )
 OLD_FENCES: Final = (
-    "%s uses the fencing token counter of an earlier version (at %d), which may repeat after a failover. Once all your " "token columns hold 64 bits, append ?fence_floor=%d to the address."
+    "%s uses the fencing token counter of an earlier version (at %d), which may repeat after a failover. Once all your "
+    "token columns hold 64 bits, append ?fence_floor=%d to the address."
 )
 
 _SHA: Final = {
@@ -156,7 +157,9 @@ class RedisStore:
             missing += map(int, found["missing"])
         if lost := self._granted.still_held(session, missing):
             self._granted.ended(session)
-            log.warning("%s has lost %d holds; treating the session as expired", self._shown, len(lost))
+            log.warning(
+                "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
+            )
             raise session_gone("expired")
         return int(found["left"])
 
@@ -188,9 +191,7 @@ class RedisStore:
             except (NotSent, Refusal) as error:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
                     raise
-                if (
-                    first and is_queued
-                ):  # an earlier call is still queued, so allow a retry
+                if first and is_queued:  # an earlier call is still queued, so allow a retry
                     raise overloaded(str(error)) from error
                 if first:
                     raise

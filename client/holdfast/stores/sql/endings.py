@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.results.locks import Previous
 from holdfast.stores.base import Refusal, not_held
-from holdfast.stores.sql import key_rows, outcomes, records
-from holdfast.stores.sql import reads as looking
+from holdfast.stores.sql import key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import has_records, require_records
 from holdfast.stores.sql.notify import wake, wake_all
 from holdfast.stores.sql.session_calls import check_alive, session_of
@@ -143,7 +142,7 @@ def resolve(connection: Connection, key: str, token: int, done: Done | None) -> 
             token=connection.execute(NEXT[connection.dialect.name, "token"]).scalar_one(),
             digest=None if record is None else record.digest,
             result=done.result.encode(),
-            expires_ms=looking.clock(connection) + done.retain_ms,
+            expires_ms=reads.clock(connection) + done.retain_ms,
         )
     wake_all(connection, [key])
     return True

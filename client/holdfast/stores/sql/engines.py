@@ -1,13 +1,12 @@
 """SQLAlchemy engines for PostgreSQL and SQLite, shared by the lock store and the ledger.
 
-Rules:
+Invariants:
 * PostgreSQL. Text is UTF-8 whatever the encoding of the database. A read-only server is refused when connecting. If an open
   connection turns out to lead to one, it is closed with its whole pool; that happens at a failover behind one name.
 * SQLite. A commit is on disk when it returns. Holdfast and not the driver begins transactions: a writer locks the file from the
-  start, because a transaction that reads first may be unable to write later, and a reader blocks nobody. The file is checked
+  start, because a transaction that reads first may be unable to write later, and a reader takes no lock. The file is checked
   before each transaction (`files.py`).
 * Connection settings in the address take precedence.
-It knows neither locks nor payments.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Safety checks on a SQLite file: that all processes share its WAL, and that it has not been replaced.
 
-Invariant: SQLite keeps new data and the locks of transactions in `-wal` and `-shm` BESIDE the file, which it finds by its path.
-Two processes that open one file by two paths have two sets of them: each sees its own rows, and both get the lock. So a path
-that may not be the only one is refused, and a connection is not used again after its files were removed or replaced.
+SQLite finds its `-wal` and `-shm` files by path. Two processes that open one database through different paths get separate
+copies, and both can acquire the same lock. A path that may not be unique is therefore refused, and a connection is not reused
+after its files were removed or replaced.
 
-Only names and inodes are read. The file is never opened here, because closing it would drop the locks that SQLite has on it.
+Only names and inodes are read. Opening and closing the file here would drop SQLite's locks on it.
 """
 
 from __future__ import annotations
@@ -45,17 +45,20 @@ def why_not_shared(file: str, read_mounts: Callable[[], str] | None = None) -> s
     path = Path(os.path.realpath(file))  # where SQLite puts the files beside it
     if path.is_file() and (names := path.stat().st_nlink) > 1:
         return (
-            f"{path} has {names} names (hard links), so two processes could hold the same lock: remove the others (find " f"them with: find {path.parent} -samefile {path}), or make copies of them"
+            f"{path} has {names} names (hard links), so two processes could hold the same lock: remove the others (find "
+            f"them with: find {path.parent} -samefile {path}), or make copies of them"
         )
     mounts = _mounts(_read_mounts() if read_mounts is None else read_mounts())
     if str(path) in mounts:
         return (
-            f"{path} is mounted by itself, so {path.name}-wal and {path.name}-shm are not shared and two processes " f"could hold the same lock: mount its folder instead (docker run -v /host/folder:{path.parent})"
+            f"{path} is mounted by itself, so {path.name}-wal and {path.name}-shm are not shared and two processes "
+            f"could hold the same lock: mount its folder instead (docker run -v /host/folder:{path.parent})"
         )
     kind = next((mounts[str(each)] for each in path.parents if str(each) in mounts), "")
     if NETWORKED.fullmatch(kind):
         return (
-            f"{path} is on a network drive ({kind}), so two machines could hold the same lock: put it on a local disk, " "or keep the locks in PostgreSQL or a cluster"
+            f"{path} is on a network drive ({kind}), so two machines could hold the same lock: put it on a local disk, "
+            "or keep the locks in PostgreSQL or a cluster"
         )
     return None
 

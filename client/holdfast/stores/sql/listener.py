@@ -1,11 +1,7 @@
 """A PostgreSQL LISTEN connection that wakes a client's waiters when locks are released.
 
-Rules:
-* It only wakes waiters. If it breaks, the waiters poll, and it is opened again.
-* It connects with the settings of the engine, except for the place. A pooler gives a client no session of its own, so `?direct=`
-  in the address names the server. Without it there is no LISTEN behind a pooler, because it would remain on a connection that
-  others use.
-It knows no tables.
+Notifications are only an optimization: while the connection is down, waiters poll. The listener uses the engine's settings.
+Behind a pooler it needs `?direct=` with the server's address, because LISTEN would otherwise stay on a shared connection.
 """
 
 from __future__ import annotations
@@ -58,7 +54,8 @@ class Listener:
             try:
                 if not await self._listen():
                     log.info(
-                        "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the " "server's own address"
+                        "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the "
+                        "server's own address"
                     )
                     self._tried.set()
                     return

@@ -1,6 +1,6 @@
 """The migration that adds the `holdfast_records` table, and checks for access to it.
 
-Rules:
+Invariants:
 * The migration only adds a table and leaves the schema version alone, so earlier releases can keep sharing the database. They
   neither read nor sweep the new table.
 * On PostgreSQL the table goes into the schema of `holdfast_locks` and gets the same grants. Otherwise two roles could share their

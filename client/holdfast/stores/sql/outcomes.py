@@ -1,6 +1,6 @@
 """Storage of acquire outcomes in SQL, so that a retried request gets the original response.
 
-Invariant: a request id is executed once. The client says up to which id it will not ask again; older outcomes are deleted.
+Each request id is executed once. Outcomes are deleted after the client has acknowledged them with `settled`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
 _MARK_COMPLETED: Final = update(requests).where(_OF_HOLD).values(state="done")
 
 
-def known(connection: Connection, session: str, request_id: int) -> Row[Any]:
+def read_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
     return check_alive(connection.execute(KNOWN_AND_KEPT, names).first())

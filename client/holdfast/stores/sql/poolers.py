@@ -1,12 +1,8 @@
 """Support for transaction-mode PostgreSQL poolers such as PgBouncer.
 
-Rules:
-* The server sends every connection the id of its process, and a pooler invents one. So each new connection is asked once for the
-  real id.
-* On a connection to the server, settings last for the session and are made once. Behind a pooler they would remain for other
-  clients, so each transaction makes its own; and nothing is prepared, because the next transaction is in another session.
-* Settings of the address and of the database are not changed.
-It also identifies the server: `server_of` changes with a restart and with a failover, also behind a pooler.
+A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
+applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients, and does not
+prepare statements. Settings from the address or the database are never overridden.
 """
 
 from __future__ import annotations
@@ -62,8 +58,3 @@ def settle(engine: Engine, settings: Mapping[str, str]) -> None:
 def server_of(connection: Connection) -> int:
     """Return the PostgreSQL server's start time in microseconds, which changes on a restart or failover."""
     return int(connection.info[_SERVER])
-
-
-def is_pooled(connection: Connection) -> bool:
-    """Return whether the connection goes through a pooler."""
-    return bool(connection.info[_POOLED])

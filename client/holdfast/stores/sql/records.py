@@ -1,6 +1,6 @@
 """The rows of `holdfast_records`: attempts and done records, and the acquires that they refuse.
 
-Rules:
+Invariants:
 * An attempt is written in the transaction of its grant. Doubt is never written: it is an attempt whose hold has ended. So no crash
   can lose it, and no sweep deletes it.
 * A done record stops counting when it expires, whether or not it has been swept.

@@ -1,8 +1,7 @@
 """The table definitions of the SQL store, and their creation.
 
-Rules: they are created on first use, in one transaction for which concurrent clients wait. `holdfast_store` has the version; a
-library that does not know it refuses to continue. Instants are milliseconds by the clock of the DATABASE (`now_ms`), so that
-clients need not agree on the time. No table grows with the number of locks there ever were: see `sweeping.py`.
+Tables are created on first use, in one transaction that concurrent clients wait for. `holdfast_store` has the schema version.
+Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
 """
 
 from __future__ import annotations
@@ -180,7 +179,8 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
     elif found.version != VERSION:
         raise Refusal(
             Code.CONFLICT,
-            f"the store's tables have schema version {found.version}, but this library supports version {VERSION}; use " "a matching Holdfast release",
+            f"the store's tables have schema version {found.version}, but this library supports version {VERSION}; use "
+            "a matching Holdfast release",
             field="version",
         )
     if connection.dialect.name == "postgresql":

@@ -1,13 +1,13 @@
 """The SQL lock store: runs transactions on worker threads and classifies their errors.
 
-Rules:
+Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
 * No connection: `NotSent`. A transaction that fails before its COMMIT is rolled back and took no effect. It is repeated (a
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoAnswer`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and the others may have (`schema.create`).
-* If a hold is missing while its session lives, the next renewal ends the session (`granted.py`).
+* If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have a thread of their own, so that acquires never delay them.
 """
@@ -42,13 +42,13 @@ from holdfast.stores.sql import (
     engines,
     migration,
     poolers,
+    reads,
     records,
     schema,
     session_calls,
     sweeping,
     transactions,
 )
-from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.engines import READS
 from holdfast.stores.threads import Threads
 from holdfast.stores.waiting import Queued, Wakes, decided
@@ -137,6 +137,7 @@ class SqlStore:
 
     async def renew(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
+
         def work(connection: Connection) -> int | None:
             left_ms = session_calls.renew(connection, session)
             missing = session_calls.missing(connection, session, self._granted.of(session))
@@ -162,6 +163,7 @@ class SqlStore:
 
     async def acquire(self, ask: Ask) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
+
         async def look(first: bool) -> Granted | Queued:
             if not first:
                 waits = await self._read(partial(transactions.peek, ask=ask))
@@ -225,19 +227,20 @@ class SqlStore:
 
     async def read(self, key: str) -> LockView:
         """Return the holder, waiters and closure of one key."""
-        return (await self._read(partial(looking.views, keys=[key])))[0]
+        return (await self._read(partial(reads.views, keys=[key])))[0]
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
+
         def both(connection: Connection) -> list[LockView]:
-            keys = looking.keys_in_use(connection, prefix, after, limit)
-            return looking.views(connection, keys) if keys else []
+            keys = reads.keys_in_use(connection, prefix, after, limit)
+            return reads.views(connection, keys) if keys else []
 
         return await self._read(both)
 
     async def time_ms(self) -> int:
         """Return the database's clock in Unix milliseconds."""
-        return await self._read(looking.clock)
+        return await self._read(reads.clock)
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
@@ -269,16 +272,14 @@ class SqlStore:
         return await self._work.run(partial(self._decide, work))
 
     async def _read(self, work: Callable[[Connection], T]) -> T:
-        return await self._work.run(partial(self._decide, work, reads=True))
+        return await self._work.run(partial(self._decide, work, read_only=True))
 
     # -- connections
 
     def _postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
         options: dict[str, Any] = {}
         if url.get_driver_name() == "psycopg":
-            options["use_native_hstore"] = (
-                False  # saves a catalog query per connection
-            )
+            options["use_native_hstore"] = False  # saves a catalog query per connection
         engine = engines.open_postgres(url, arguments, **self._pool(), **options)
         poolers.settle(engine, SETTINGS)
         self._place_of: Callable[[Connection], object] = poolers.server_of
@@ -301,11 +302,11 @@ class SqlStore:
 
     # -- on a thread
 
-    def _decide(self, work: Callable[[Connection], T], *, reads: bool = False) -> T:
+    def _decide(self, work: Callable[[Connection], T], *, read_only: bool = False) -> T:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
         for _ in range(TRIES):
             try:
-                return self._transaction(work, reads=reads)
+                return self._transaction(work, read_only=read_only)
             except _Unprepared as elsewhere:
                 with self._preparing:
                     if self._place != elsewhere.place:
@@ -322,10 +323,10 @@ class SqlStore:
         return place
 
     def _transaction(
-        self, work: Callable[[Connection], T], *, reads: bool = False, prepares: bool = False
+        self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
     ) -> T:
         try:
-            connection = self._engine.connect().execution_options(**{READS: reads})
+            connection = self._engine.connect().execution_options(**{READS: read_only})
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
             reason = engines.why_not_opened(self._engine.url)
             raise NotSent(

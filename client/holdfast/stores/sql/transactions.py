@@ -68,7 +68,7 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
     """
     if ask.attempt is not None:
         require_records(connection)
-    known = outcomes.known(connection, ask.session, ask.request_id)
+    known = outcomes.read_request(connection, ask.session, ask.request_id)
     if known.state is not None:
         answer = outcomes.repeat(connection, ask, known)
         if answer is not None:
@@ -76,10 +76,8 @@ def acquire(connection: Connection, ask: Ask, first: bool) -> Granted | Queued |
     elif ask.request_id <= known.settled:
         raise request_conflict(SETTLED)
     rows = key_rows.lock(connection, ask.keys)
-    if (
-        known.state == "waiting"
-    ):  # a poll or cancel may have decided it before the rows were locked
-        known = outcomes.known(connection, ask.session, ask.request_id)
+    if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
+        known = outcomes.read_request(connection, ask.session, ask.request_id)
         answer = outcomes.repeat(connection, ask, known)
         if answer is not None:
             return answer
@@ -241,7 +239,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
 
     The request is re-read after its keys are locked, because another transaction may be granting it.
     """
-    known = outcomes.known(connection, session, request_id)
+    known = outcomes.read_request(connection, session, request_id)
     if known.state is None:
         if request_id > known.settled:
             refusal = waited_in_vain("cancelled by its client before it arrived")
@@ -252,7 +250,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     if not keys:
         return None
     key_rows.lock(connection, keys)
-    known = outcomes.known(connection, session, request_id)
+    known = outcomes.read_request(connection, session, request_id)
     this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
         refusal = waited_in_vain("cancelled by its client")

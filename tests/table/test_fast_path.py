@@ -1,4 +1,4 @@
-"""The short ways of `ordinary.py` do what `rules.py` does: two machines are told the same, and one of them knows only `rules.py`.
+"""The fast path does what `rules.py` does: two machines are told the same, and one of them knows only `rules.py`.
 
 Most of what is told is ordinary, or differs from it in one thing. Few keys, low bounds: so each reason to go the long way comes up
 often, and so does what an ordinary operation leaves behind.
@@ -7,12 +7,14 @@ often, and so does what an ordinary operation leaves behind.
 from __future__ import annotations
 
 import random
+import runpy
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 
 from holdfast import wire
@@ -37,9 +39,9 @@ from holdfast.table import (
     RenewSession,
     Terms,
     check_invariants,
+    fast_path,
     table,
 )
-from holdfast.table import fast_path as ordinary
 from holdfast.table.levels import ATTEMPTS, HIGHEST
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Session
@@ -111,10 +113,7 @@ class Both:
         addressed = tuple((self.origin(), operation) for operation in operations)
         entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms, self.level)
         outcomes = self.short.apply(entry)
-        with (
-            patch.object(ordinary, "applying", lambda _, operations, __: operations),
-            patch.object(ordinary, "admit", lambda *_: False),
-        ):
+        with patch.object(fast_path, "applying", lambda _, operations, __: operations):
             assert outcomes == self.long.apply(entry), operations
         assert seen(self.short) == seen(self.long), operations
         check_invariants(self.short)
@@ -242,25 +241,18 @@ def ids_of(session: Session) -> list[int]:
 
 
 def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, unusual, admitted = Counter[type](), Counter[type](), Counter[bool]()
-    applying, admit = ordinary.applying, ordinary.admit
+    asked, unusual = Counter[type](), Counter[type]()
+    applying = fast_path.applying
 
     def counted(*arguments: Any) -> Iterator[tuple[Origin, Operation]]:
         for addressed in applying(*arguments):
             unusual[type(addressed[1])] += 1
             yield addressed
 
-    monkeypatch.setattr(ordinary, "applying", counted)
-
-    def admitting(*arguments: Any) -> bool:
-        is_ordinary = admit(*arguments)
-        admitted[is_ordinary] += 1
-        return is_ordinary
-
-    monkeypatch.setattr(ordinary, "admit", admitting)
+    monkeypatch.setattr(fast_path, "applying", counted)
     queued, handed_over = Mock(wraps=table.enqueue), Mock(wraps=table.dequeue)
-    monkeypatch.setattr(ordinary, "enqueue", queued)
-    monkeypatch.setattr(ordinary, "dequeue", handed_over)
+    monkeypatch.setattr(fast_path, "enqueue", queued)
+    monkeypatch.setattr(fast_path, "dequeue", handed_over)
     for seed in range(SEEDS):
         both = Both(seed)
         both.tell(*(OpenSession(name, 900, OWNERS.get(name)) for name in SESSIONS))
@@ -271,7 +263,36 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     short = [asked[kind] - unusual[kind] for kind in SHORT]
     short += [queued.call_count, handed_over.call_count]
     long = [unusual[kind] for kind in SHORT]
-    assert min(*short, *long, *admitted.values()) > 90, (short, long, admitted)
+    assert min(*short, *long) > 90, (short, long)
+
+
+def test_the_fast_path_handles_every_field() -> None:
+    assert fast_path.IS_ENABLED, "handle the new field in fast_path.py, and list it there"
+
+
+@pytest.mark.parametrize("kind", [Acquire, Attempt, Release, CloseSession])
+def test_a_new_operation_field_takes_the_general_path(kind: type) -> None:
+    extended = msgspec.defstruct(kind.__name__, [("priority", int, 0)], bases=(kind,))
+    with patch(f"holdfast.table.operations.{kind.__name__}", extended):
+        reloaded = runpy.run_path(fast_path.__file__)
+    origin = Origin("n1", 1, 1)
+    usual = [(origin, Acquire(("a",), "s", 5_000))]
+    assert list(fast_path.applying(Machine().state, usual, [])) == []
+    batch = [(origin, reloaded["Acquire"](("a",), "s", 5_000))]
+    machine = Machine()
+    assert list(reloaded[fast_path.applying.__name__](machine.state, batch, [])) == batch
+    assert machine.snapshot() == Machine().snapshot()
+
+
+@pytest.mark.parametrize("attempt", [None, Attempt("a", "d")])
+def test_a_new_lock_option_takes_the_general_path(attempt: Attempt | None) -> None:
+    extended = msgspec.defstruct("Terms", [("priority", int, 0)], bases=(Terms,))
+    state = Machine().state
+    state.level = HIGHEST
+    terms = extended(attempt=attempt, priority=1)
+    batch = [(Origin("n1", 1, 1), Acquire(("a",), "s", 5_000, terms=terms))]
+    with patch.object(fast_path, "Terms", extended):
+        assert list(fast_path.applying(state, batch, [])) == batch
 
 
 def test_a_client_may_give_up_its_very_first_wait() -> None:
