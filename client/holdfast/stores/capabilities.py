@@ -326,7 +326,8 @@ def as_markdown() -> str:
         "The address in `connect` selects the store of the locks. The stores differ in what they guarantee. A "
         "guarantee holds after a",
         'crash and a restart of the store. `connect(..., require="fencing=global")` refuses a store that guarantees less.',
-        "`holdfast capabilities URL` shows one store. [Crash tests](../internals/testing.md#what-you-use-today) measure the effects.",
+        "`holdfast capabilities URL` shows one store. "
+        "[Crash tests](../internals/testing.md#what-you-use-today) measure the effects.",
         "",
         "| " + " | ".join(["capability", *head[1:]]) + " |",
         "| " + " | ".join("---" for _ in head) + " |",

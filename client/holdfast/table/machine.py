@@ -1,7 +1,7 @@
 """The state machine of the lock table: replicas that apply the same log entries reach the same state.
 
-Invariant: applying is deterministic. No clock, no randomness, no I/O; nothing raises; entries say how much time has passed. Order within
-one entry:
+Applying an entry is deterministic and never raises. It uses no clock, randomness or I/O: each entry states the elapsed time.
+The order of work within one entry is:
 
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
 1. **Time.** `elapsed_ms`, at most 500, counts only if the previous entry had the same term.
