@@ -108,7 +108,7 @@ def main() -> int:
     assert redis.__version__ == version, redis.__version__
     log = Failing()
     logging.getLogger().addHandler(log)
-    redis_connections.ANSWER_SECONDS = SILENCE_SECONDS  # type: ignore[misc]  # before redis.py is loaded
+    redis_connections.RESPONSE_TIMEOUT_SECONDS = SILENCE_SECONDS  # type: ignore[misc]  # before redis.py is loaded
     url = f"redis://127.0.0.1:{port}/0"
     asyncio.run(use(url))
     use_blocking(url)

@@ -12,7 +12,7 @@ import holdfast
 from holdfast.extras import install_command
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store
-from holdfast.stores.store_address import Direct
+from holdfast.stores.store_address import DirectServerAddress
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_the_floor_and_the_direct_address_are_read_from_any_place() -> None:
     found = parse_store("postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41")
     assert found is not None
     assert found.fence_floor == 41
-    assert found.direct == Direct("::1", 5433, "m")
+    assert found.direct == DirectServerAddress("::1", 5433, "m")
     assert found.url == "postgresql+psycopg://h/n?sslmode=require"
 
 

@@ -82,7 +82,7 @@ def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) 
         session_calls.open_session(connection, HOLDER, 60_000, None)
         session_calls.open_session(connection, OTHER, 60_000, None)
         assert isinstance(transactions.acquire(connection, ask(HOLDER), True), Granted)
-        ends = looking.clock(connection) + 1_500
+        ends = looking.read_clock_ms(connection) + 1_500
         holder = schema.sessions.c.id == HOLDER
         connection.execute(update(schema.sessions).where(holder).values(deadline_ms=ends))
     outcomes: list[object] = []
@@ -95,7 +95,7 @@ def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) 
     with postgres.connect() as renewing, autocommit.connect() as watching:
         with renewing.begin():
             session_calls.renew(renewing, HOLDER)
-            until(lambda: looking.clock(watching) > ends)
+            until(lambda: looking.read_clock_ms(watching) > ends)
             taking = threading.Thread(target=take)
             taking.start()
             waiting = text("SELECT count(*) FROM pg_locks WHERE NOT granted")
@@ -114,8 +114,8 @@ def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: E
         first = transactions.acquire(connection, ask(HOLDER), True)
         assert isinstance(first, Granted)
     with postgres.begin() as connection:
-        ends = looking.clock(connection) + 1_000
-        until(lambda: looking.clock(connection) > ends)
+        ends = looking.read_clock_ms(connection) + 1_000
+        until(lambda: looking.read_clock_ms(connection) > ends)
     with postgres.begin() as connection:
         granted = transactions.acquire(connection, ask(OTHER), True)
         assert isinstance(granted, Granted)
@@ -194,7 +194,7 @@ async def test_postgres_tells_the_waiter(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With messages a waiter looks every few seconds by itself, and here never: it gets the lock because it is told."""
-    monkeypatch.setattr(waits, "POLL_PUSHED_SECONDS", 3_600.0)
+    monkeypatch.setattr(waits, "POLL_FALLBACK_SECONDS", 3_600.0)
     async with (
         holdfast.connect(postgres_url, ttl=3_600.0) as holder,
         holdfast.connect(postgres_url) as other,
@@ -222,7 +222,7 @@ def test_nothing_grows_with_the_number_of_locks(
 ) -> None:
     """Ended locks, ended sessions and their requests are swept; what is held stays, however old."""
     for module in (sweeping, transactions):
-        monkeypatch.setattr(module, "PREVIOUS_REMEMBERED", 3)
+        monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
         schema.create(connection)
@@ -264,7 +264,7 @@ def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
             endings.release(connection, HOLDER, granted.token)
         kept = connection.execute(select(func.count()).select_from(schema.requests)).scalar()
         assert kept is not None
-        assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_EVERY + 1
+        assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_BATCH_SIZE + 1
     engine.dispose()
 
 

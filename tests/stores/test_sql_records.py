@@ -119,7 +119,7 @@ def test_sweeping_is_bounded_and_spares_doubt(
 ) -> None:
     """Each complete and each sweep deletes a limited number of expired records, and nothing else."""
     monkeypatch.setattr(sweeping, "RECORDS_PER_SWEEP", 5)
-    monkeypatch.setattr(sweeping, "PREVIOUS_REMEMBERED", 0)
+    monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 0)
     expired = select(func.count()).where(schema.records.c.expires_ms == 1)
     with engine.begin() as connection:
         attempt(connection, 1)
@@ -147,7 +147,7 @@ async def test_a_worker_that_keeps_its_session_sweeps(
 ) -> None:
     """Old rows of locks are deleted although no new session is opened."""
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", -1)
-    monkeypatch.setattr(sweeping, "PREVIOUS_REMEMBERED", 1)
+    monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 1)
     async with holdfast.connect(url) as hf:
         for key in ("old", "new"):
             async with hf.lock(key) as grant:

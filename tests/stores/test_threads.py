@@ -10,14 +10,14 @@ import pytest
 from holdfast.errors import ClientClosed
 from holdfast.stores import threads
 from holdfast.stores.base import Refusal
-from holdfast.stores.threads import Threads
+from holdfast.stores.threads import StoreThreadPool
 
 
 async def test_a_full_line_refuses_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """It did nothing, so it is a refusal that may be repeated; what stands in the line is done."""
-    monkeypatch.setattr(threads, "LINE_MAX", 2)
+    monkeypatch.setattr(threads, "QUEUED_CALLS_MAX", 2)
     gate, ended = threading.Event(), threading.Event()
-    few = Threads("test", 1, ended.set)
+    few = StoreThreadPool("test", 1, ended.set)
     begun = threading.Event()
     first = asyncio.create_task(few.run(lambda: (begun.set(), gate.wait())))
     await asyncio.to_thread(begun.wait)
@@ -37,7 +37,7 @@ async def test_a_full_line_refuses_at_once(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_a_cancelled_call_that_has_not_begun_is_never_made() -> None:
     """The caller has gone, and withdraws by itself; a call from the past would only come too late."""
     gate, ended, made = threading.Event(), threading.Event(), []
-    few = Threads("test", 1, ended.set)
+    few = StoreThreadPool("test", 1, ended.set)
     first = asyncio.create_task(few.run(gate.wait))
     await asyncio.sleep(0)
     second = asyncio.create_task(few.run(lambda: made.append(1)))
@@ -53,7 +53,7 @@ async def test_a_cancelled_call_that_has_not_begun_is_never_made() -> None:
 
 async def test_what_a_call_raises_comes_to_its_caller() -> None:
     """Whatever it is."""
-    few = Threads("test", 2, lambda: None)
+    few = StoreThreadPool("test", 2, lambda: None)
 
     def fail() -> None:
         raise KeyError("no such row")

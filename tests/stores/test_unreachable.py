@@ -57,12 +57,12 @@ def test_rights_that_a_sqlite_file_needs_are_named(
 ) -> None:
     """Tests may run as root, who may do everything."""
     file = tmp_path / "locks.db"
-    assert files.why_not_opened(str(file)) is None
+    assert files.diagnose_open_failure(str(file)) is None
     monkeypatch.setattr(os, "access", lambda path, mode: path != tmp_path)
-    assert "may not write in the folder" in str(files.why_not_opened(str(file)))
+    assert "may not write in the folder" in str(files.diagnose_open_failure(str(file)))
     file.touch()
     monkeypatch.setattr(os, "access", lambda path, mode: path != file)
-    assert "may not read and write" in str(files.why_not_opened(str(file)))
+    assert "may not read and write" in str(files.diagnose_open_failure(str(file)))
 
 
 async def test_the_certificate_of_a_redis_is_not_accepted() -> None:

@@ -22,12 +22,12 @@ from holdfast.table import (
     decode_operation,
     encode_operation,
 )
-from holdfast.table.levels import BOUNDED_REFUSALS, HIGHEST
-from holdfast.table.limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
+from holdfast.table.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST
+from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 
 ALICE, BOB = "a" * 32, "b" * 32
 SHARED = Terms("shared")
-MANY = 3 * HOLDERS_TOLD_MAX
+MANY = 3 * REPORTED_HOLDERS_MAX
 
 
 class Table:
@@ -49,19 +49,19 @@ def refused(outcome: Outcome) -> Refused:
     return outcome
 
 
-@pytest.mark.parametrize("level", [BOUNDED_REFUSALS - 1, BOUNDED_REFUSALS])
+@pytest.mark.parametrize("level", [BOUNDED_REFUSALS_LEVEL - 1, BOUNDED_REFUSALS_LEVEL])
 def test_a_refusal_names_some_holders_and_counts_all(level: int) -> None:
     """Below the level that brings it everything is as the older version does it: replicas would part otherwise."""
     table = Table(level)
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))
     before = len(table.machine.snapshot())
     told = refused(table.ask(Acquire(("k",), BOB, request_id=1))[0])
-    named = MANY if level < BOUNDED_REFUSALS else HOLDERS_TOLD_MAX
+    named = MANY if level < BOUNDED_REFUSALS_LEVEL else REPORTED_HOLDERS_MAX
     assert (len(told.holders), told.more_holders) == (named, MANY - named)
     assert [each.token for each in told.holders] == list(range(1, named + 1))
     assert refused(table.ask(Acquire(("k",), BOB, request_id=1))[0]) == told
     grown = len(table.machine.snapshot()) - before
-    assert (grown < 100 * HOLDERS_TOLD_MAX) == (level >= BOUNDED_REFUSALS)
+    assert (grown < 100 * REPORTED_HOLDERS_MAX) == (level >= BOUNDED_REFUSALS_LEVEL)
     restored = Machine.restore(table.machine.snapshot())
     assert restored.state_hash() == table.machine.state_hash()
 
@@ -85,7 +85,7 @@ def test_a_long_circle_is_told_in_part() -> None:
     waits = [Acquire((f"k/{n}",), names[n - 1], context="t", wait_ms=9_000) for n in range(MANY)]
     table.ask(*waits[1:])
     cycle = refused(table.ask(waits[0])[0]).cycle
-    assert len(cycle) == CIRCLE_TOLD_MAX
+    assert len(cycle) == REPORTED_CYCLE_EDGES_MAX
     assert (cycle[0].session, cycle[0].key) == (names[-1], "k/0")
     assert (cycle[-1].session, cycle[-1].key) == (names[-2], f"k/{MANY - 1}")
 
@@ -109,7 +109,7 @@ def test_a_force_release_is_confined_to_the_prefixes_that_it_names() -> None:
 
 def test_an_older_table_knows_no_confined_force_release() -> None:
     """It would not know what the prefixes mean: nothing ends."""
-    table = Table(BOUNDED_REFUSALS - 1)
+    table = Table(BOUNDED_REFUSALS_LEVEL - 1)
     table.ask(Acquire(("pay/1",), ALICE))
     within = ForceReleaseWithin("pay/1", None, "r", "o", ("pay/",))
     assert refused(table.ask(within)[0]).code == "bad_request"

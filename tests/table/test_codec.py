@@ -34,7 +34,7 @@ from holdfast.table import (
     encode_entry,
     encode_operation,
 )
-from holdfast.table.codec import Encoded, _piece_by_piece, encode_batch, readable
+from holdfast.table.codec import Encoded, _decode_operations_separately, encode_batch, readable
 from holdfast.table.levels import HIGHEST
 
 texts = st.text(st.characters(), max_size=8)
@@ -161,7 +161,7 @@ def test_an_entry_is_the_same_in_one_step_and_piece_by_piece(
     for _ in range(data.draw(st.integers(0, 2))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
     damaged = bytes(encoded)
-    assert decode_entry(damaged) == _piece_by_piece(damaged)
+    assert decode_entry(damaged) == _decode_operations_separately(damaged)
 
 
 @given(entries, st.data())

@@ -125,7 +125,7 @@ def test_nothing_is_searched_unless_a_task_that_holds_something_waits(
         ask(machine, OpenSession(session, 60_000))
     ask(machine, Acquire(("k",), "p", context="t"))
     ask(machine, Acquire(("j",), "q", context="t"))
-    monkeypatch.setattr(blocking, "_Search", NoSearch)
+    monkeypatch.setattr(blocking, "_DeadlockSearch", NoSearch)
     assert isinstance(ask(machine, Acquire(("k",), "q", wait_ms=9_000)), Queued)
     assert isinstance(ask(machine, Acquire(("k",), "q", wait_ms=9_000, context="other")), Queued)
     assert isinstance(
@@ -176,7 +176,7 @@ def test_a_search_reads_a_queue_once() -> None:
         session = state.sessions[request.session]
         state.queues["k"] = Counted(state.queues["k"])
         Counted.looked_at = 0
-        assert blocking.find_circle(state, session, request, None) == ()
+        assert blocking.find_deadlock_cycle(state, session, request, None) == ()
         looked.append(Counted.looked_at)
     assert 0 < looked[1] <= 2 * looked[0] + 10
 

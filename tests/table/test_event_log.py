@@ -29,7 +29,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.event_log import GENESIS, chain, records_of
+from holdfast.table.event_log import GENESIS, compute_block_hash, decode_block
 from holdfast.table.limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
 
 KEYS = ("a", "b", "key-with-a-longer-name", "é")
@@ -105,9 +105,9 @@ def verify(before: bytes, blocks: list[Block]) -> bool:
     """What a reader of a copy does."""
     following = blocks[0].first
     for block in blocks:
-        if block.first != following or len(records_of(block)) != block.length:
+        if block.first != following or len(decode_block(block)) != block.length:
             return False
-        if chain(before, block.first, block.packed) != block.hash:
+        if compute_block_hash(before, block.first, block.packed) != block.hash:
             return False
         before, following = block.hash, block.first + block.length
     return True
@@ -141,16 +141,18 @@ def test_tampering_is_noticed(data: st.DataObject) -> None:
             packed = bytearray(block.packed)
             at = data.draw(st.integers(0, len(packed) - 1))
             packed[at] ^= data.draw(st.integers(1, 255))
-            assert chain(event_log.before, block.first, bytes(packed)) != block.hash
+            assert compute_block_hash(event_log.before, block.first, bytes(packed)) != block.hash
             blocks[place] = block._replace(
                 packed=bytes(packed),
-                hash=chain(
+                hash=compute_block_hash(
                     blocks[place - 1].hash if place else event_log.before,
                     block.first,
                     bytes(packed),
                 ),
             )
-            ends = chain(blocks[place].hash, blocks[place + 1].first, blocks[place + 1].packed)
+            ends = compute_block_hash(
+                blocks[place].hash, blocks[place + 1].first, blocks[place + 1].packed
+            )
             assert ends != blocks[place + 1].hash
             return
         case "hash":

@@ -113,7 +113,7 @@ class Both:
         addressed = tuple((self.origin(), operation) for operation in operations)
         entry = Entry(1, elapsed_ms, addressed, 1_700_000_000_000 - elapsed_ms, self.level)
         outcomes = self.short.apply(entry)
-        with patch.object(fast_path, "applying", lambda _, operations, __: operations):
+        with patch.object(fast_path, "apply_or_defer", lambda _, operations, __: operations):
             assert outcomes == self.long.apply(entry), operations
         assert seen(self.short) == seen(self.long), operations
         check_invariants(self.short)
@@ -242,14 +242,14 @@ def ids_of(session: Session) -> list[int]:
 
 def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, unusual = Counter[type](), Counter[type]()
-    applying = fast_path.applying
+    applying = fast_path.apply_or_defer
 
     def counted(*arguments: Any) -> Iterator[tuple[Origin, Operation]]:
         for addressed in applying(*arguments):
             unusual[type(addressed[1])] += 1
             yield addressed
 
-    monkeypatch.setattr(fast_path, "applying", counted)
+    monkeypatch.setattr(fast_path, "apply_or_defer", counted)
     queued, handed_over = Mock(wraps=table.enqueue), Mock(wraps=table.dequeue)
     monkeypatch.setattr(fast_path, "enqueue", queued)
     monkeypatch.setattr(fast_path, "dequeue", handed_over)
@@ -277,10 +277,10 @@ def test_a_new_operation_field_takes_the_general_path(kind: type) -> None:
         reloaded = runpy.run_path(fast_path.__file__)
     origin = Origin("n1", 1, 1)
     usual = [(origin, Acquire(("a",), "s", 5_000))]
-    assert list(fast_path.applying(Machine().state, usual, [])) == []
+    assert list(fast_path.apply_or_defer(Machine().state, usual, [])) == []
     batch = [(origin, reloaded["Acquire"](("a",), "s", 5_000))]
     machine = Machine()
-    assert list(reloaded[fast_path.applying.__name__](machine.state, batch, [])) == batch
+    assert list(reloaded[fast_path.apply_or_defer.__name__](machine.state, batch, [])) == batch
     assert machine.snapshot() == Machine().snapshot()
 
 
@@ -292,7 +292,7 @@ def test_a_new_lock_option_takes_the_general_path(attempt: Attempt | None) -> No
     terms = extended(attempt=attempt, priority=1)
     batch = [(Origin("n1", 1, 1), Acquire(("a",), "s", 5_000, terms=terms))]
     with patch.object(fast_path, "Terms", extended):
-        assert list(fast_path.applying(state, batch, [])) == batch
+        assert list(fast_path.apply_or_defer(state, batch, [])) == batch
 
 
 def test_a_client_may_give_up_its_very_first_wait() -> None:

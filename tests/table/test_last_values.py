@@ -23,10 +23,10 @@ from holdfast.table.validation import (
     check_cancel,
     check_checkpoint,
     check_complete,
-    check_intervention,
     check_key,
     check_new_session,
-    check_open,
+    check_open_session,
+    check_operator_request,
 )
 
 LIMITS = Limits()
@@ -88,7 +88,9 @@ def test_and_not_one_further(field: str, acquire: Acquire) -> None:
 def test_other_operations_may_go_to_the_limits_too() -> None:
     """Whatever a caller names, chooses or leaves behind."""
     for ttl_ms in (LIMITS.ttl_ms_min, LIMITS.ttl_ms_max):
-        assert check_open(OpenSession("s", ttl_ms, "o" * wire.OWNER_BYTES_MAX), LIMITS) is None
+        assert (
+            check_open_session(OpenSession("s", ttl_ms, "o" * wire.OWNER_BYTES_MAX), LIMITS) is None
+        )
     for session in ("s", "s" * wire.SESSION_ID_CHARS_MAX):
         assert check_new_session(session) is None
     for request_id in (0, wire.INTEGER_MAX, "r", "r" * wire.REQUEST_ID_CHARS_MAX):
@@ -102,7 +104,7 @@ def test_other_operations_may_go_to_the_limits_too() -> None:
     for number in (0, wire.INTEGER_MAX + 1):
         assert check_checkpoint(Checkpoint("s", 1, "", number)) is not None
     reason, operator = "r" * wire.REASON_BYTES_MAX, "o" * wire.OPERATOR_BYTES_MAX
-    assert check_intervention(ForceRelease("k", None, reason, operator)) is None
+    assert check_operator_request(ForceRelease("k", None, reason, operator)) is None
     for key in ("k", "k" * wire.KEY_BYTES_MAX, LOCK * (wire.KEY_BYTES_MAX // 4)):
         assert check_key(key) is None
     assert check_key(LOCK * (wire.KEY_BYTES_MAX // 4) + "k") is not None
@@ -140,7 +142,7 @@ def test_records_of_a_key_are_found_in_as_many_blocks_as_are_asked_for() -> None
     assert [each.revision for each in event_log.of_key("k", 4 * size + 1)] == []
 
     def some(after: int, blocks: int) -> tuple[list[int], int]:
-        found, up_to = event_log.some_of_key("k", after, blocks)
+        found, up_to = event_log.search_key_events("k", after, blocks)
         return [each.revision for each in found], up_to
 
     assert some(0, 1) == ([2], 2 * size)
@@ -159,6 +161,8 @@ def test_the_last_record_of_a_block_is_found_from_the_one_before_it() -> None:
         event_log.append(("granted", 0, 0, 1, (key,)), 1)
     before = TRAIL_BLOCK_RECORDS - 1
     assert [each.revision for each in event_log.of_key("k", before)] == [before + 1]
-    assert [each.revision for each in event_log.some_of_key("k", before, 1)[0]] == [before + 1]
+    assert [each.revision for each in event_log.search_key_events("k", before, 1)[0]] == [
+        before + 1
+    ]
     assert [each.revision for each in event_log.read(before, 2)] == [before + 1, before + 2]
     assert list(event_log.of_key("k", before + 1)) == []

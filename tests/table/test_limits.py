@@ -37,7 +37,7 @@ from holdfast.table import (
     Withdraw,
     check_invariants,
 )
-from holdfast.table.limits import FORCED_TOLD_MAX
+from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.packing import pack
 
 SMALL = Limits(
@@ -370,12 +370,12 @@ def test_forced_ends_are_told_up_to_a_bound() -> None:
     """A client that never lets go is told of the last thousand, not of ever more."""
     desk = Desk(Limits())
     desk.open("a")
-    for _ in range(FORCED_TOLD_MAX + 3):
+    for _ in range(REPORTED_FORCED_TOKENS_MAX + 3):
         desk.ask(Acquire(("k",), "a"))
         desk.ask(ForceRelease("k", None, "why", "olga"))
     renewed = desk.ask(RenewSession("a"))
     assert isinstance(renewed, Renewed)
-    assert len(renewed.forced) == FORCED_TOLD_MAX
+    assert len(renewed.forced) == REPORTED_FORCED_TOKENS_MAX
     assert renewed.forced[-1] == desk.machine.last_token - 1
 
 

@@ -7,7 +7,7 @@ import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, ParamSpec
 
-from holdfast.runtime.threads import CALLBACKS
+from holdfast.runtime.threads import CALLBACK_EXECUTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,4 +29,4 @@ class OnAThread(Generic[P]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[object]:
         """Start the callback on a worker thread and return its future."""
         work = functools.partial(self.callback, *args, **kwargs)
-        return asyncio.get_running_loop().run_in_executor(CALLBACKS, work)
+        return asyncio.get_running_loop().run_in_executor(CALLBACK_EXECUTOR, work)

@@ -324,7 +324,7 @@ class Client(BlockingClusterCalls):
         Returns:
             False if there was nothing to release, or if the release is unacknowledged and being retried in the background.
         """
-        thread = self._here()
+        thread = self._loop_thread_if_running()
         if thread is None:
             found: Grant | str = NOT_HELD if not self._is_child else NOT_OF_A_CHILD
         else:
@@ -346,7 +346,7 @@ class Client(BlockingClusterCalls):
         Args:
             key: The locked key.
         """
-        thread = self._here()
+        thread = self._loop_thread_if_running()
         if thread is None:
             return None
         return cast("BlockingGrant | None", thread.client._holds.plain(key, self._holder()))
@@ -366,7 +366,7 @@ class Client(BlockingClusterCalls):
             return
         thread.tell(thread.client._late_writes.tell, stale)
 
-    def _here(self) -> LoopThread | None:
+    def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""
         thread = self._thread
         return None if self._is_closed or thread is None or not thread.is_ours else thread
@@ -388,7 +388,7 @@ class Client(BlockingClusterCalls):
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if (thread := self._here()) is not None:
+        if (thread := self._loop_thread_if_running()) is not None:
             thread.client._sessions.has_failed = is_failure(exc)
         self.close()
 
@@ -417,16 +417,16 @@ class Client(BlockingClusterCalls):
         if thread is not None and thread.is_ours and not self._is_closed:
             return thread
         with self._starting:
-            if self._here() is None and not self._is_closed:
+            if self._loop_thread_if_running() is None and not self._is_closed:
                 thread = LoopThread(self._settings, self._ports())
                 # If the client is dropped without `close`, its locks must not be renewed for ever.
                 weakref.finalize(self, thread.begin_stop).atexit = False
                 # A signal handler may have started a thread or closed the client in the meantime.
-                if self._here() is None and not self._is_closed:
+                if self._loop_thread_if_running() is None and not self._is_closed:
                     self._thread = thread
                 else:
                     thread.begin_stop()
-            running = self._here()
+            running = self._loop_thread_if_running()
             if running is None:
                 raise ClientClosed("the client was closed")
             return running
@@ -437,7 +437,7 @@ class Client(BlockingClusterCalls):
         if holder is None:
             holder = self._local.holder = ThreadHolder()
             # Only the thread refers to it, so it is collected when the thread ends.
-            self._local.life = life = _Life()
+            self._local.life = life = _ThreadExitSentinel()
             weakref.finalize(life, _thread_ended, weakref.ref(self), holder).atexit = False
         return holder
 
@@ -451,7 +451,7 @@ class Client(BlockingClusterCalls):
         self._local = threading.local()
 
 
-class _Life:
+class _ThreadExitSentinel:
     """A thread-local sentinel whose garbage collection signals that its thread has ended."""
 
 

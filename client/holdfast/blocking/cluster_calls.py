@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from holdfast.blocking.iterating import check_timeout, each
+from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.blocking.watch import BlockingWatch
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ class BlockingClusterCalls(ABC):
             until: The latest time to include.
         """
         thread = self._running()
-        return each(thread, thread.client.history(key, since=since, until=until))
+        return iterate_blocking(thread, thread.client.history(key, since=since, until=until))
 
     def export_history(self, *, after: int = 0) -> Iterator[bytes]:
         """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
@@ -146,7 +146,7 @@ class BlockingClusterCalls(ABC):
             Unreachable: The cluster cannot be reached. An interrupted export has no `end` line.
         """
         thread = self._running()
-        return each(thread, thread.client.export_history(after=after))
+        return iterate_blocking(thread, thread.client.export_history(after=after))
 
     def explain(self, key: str) -> Explanation:
         """Return the state of a key, the holds that block each waiter, and recent wait and hold times.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, Unpack
 
-from holdfast.blocking.iterating import check_timeout, each
+from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.election import Leader
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from holdfast.options import HoldKeywords
 
 
-class Elector(Protocol):
+class ElectionClient(Protocol):
     """The methods of the blocking client that an election uses."""
 
     def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]:
@@ -29,7 +29,7 @@ class Elector(Protocol):
 class BlockingElection:
     """A leader election for threads. Create one with `Client.election`."""
 
-    def __init__(self, client: Elector, name: str) -> None:
+    def __init__(self, client: ElectionClient, name: str) -> None:
         self._client = client
         self._name = name
 
@@ -55,13 +55,13 @@ class BlockingElection:
         """
         check_timeout(timeout)
         thread = self._client._running()
-        return each(thread, thread.client.election(self._name).observe(), timeout)
+        return iterate_blocking(thread, thread.client.election(self._name).observe(), timeout)
 
 
 class BlockingCampaign:
     """A context manager that waits for leadership on entry and resigns on exit."""
 
-    def __init__(self, client: Elector, lock: BlockingLock[BlockingGrant]) -> None:
+    def __init__(self, client: ElectionClient, lock: BlockingLock[BlockingGrant]) -> None:
         self._client = client
         self._lock = lock
 

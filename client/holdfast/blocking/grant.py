@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.session import Session
 
 
-class Runner(Protocol):
+class CoroutineRunner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
@@ -25,7 +25,7 @@ class BlockingGrant(Grant):
 
     __slots__ = ("_runner",)
 
-    def __init__(self, *, work: Session, runner: Runner, **fields: Any) -> None:
+    def __init__(self, *, work: Session, runner: CoroutineRunner, **fields: Any) -> None:
         super().__init__(**fields)
         self._session = work
         self._runner = runner
@@ -72,7 +72,7 @@ class BlockingGrant(Grant):
         self._runner.run(complete(self, result, retain, key))
 
 
-def grants_of(runner: Runner) -> Callable[[], Grant]:
+def make_grant_factory(runner: CoroutineRunner) -> Callable[[], Grant]:
     """Return a factory of uninitialized `BlockingGrant` objects that make their calls through `runner`."""
 
     def new_grant() -> Grant:

@@ -15,11 +15,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class End:
+class EndOfIteration:
     """The sentinel for the end of an iteration. None cannot serve, because election observers yield it."""
 
 
-async def next_of(thread: LoopThread, items: AsyncIterator[T], seconds: float | None) -> T | End:
+async def next_with_timeout(
+    thread: LoopThread, items: AsyncIterator[T], seconds: float | None
+) -> T | EndOfIteration:
     """Return the next item of an asynchronous iterator, or the end sentinel on exhaustion or after `seconds`."""
     try:
         if seconds is None:
@@ -27,13 +29,17 @@ async def next_of(thread: LoopThread, items: AsyncIterator[T], seconds: float | 
         async with thread.client._clock.timeout(seconds):
             return await anext(items)
     except (StopAsyncIteration, TimeoutError):
-        return End()
+        return EndOfIteration()
 
 
-def each(thread: LoopThread, items: AsyncIterator[T], timeout: float | None = None) -> Iterator[T]:
+def iterate_blocking(
+    thread: LoopThread, items: AsyncIterator[T], timeout: float | None = None
+) -> Iterator[T]:
     """Iterate synchronously over an asynchronous generator, and close it afterwards."""
     try:
-        while not isinstance(item := thread.run(next_of(thread, items, timeout)), End):
+        while not isinstance(
+            item := thread.run(next_with_timeout(thread, items, timeout)), EndOfIteration
+        ):
             yield item
     finally:
         if not thread.is_ours:

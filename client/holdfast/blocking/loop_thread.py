@@ -23,11 +23,11 @@ import weakref
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from holdfast.blocking.grant import grants_of
+from holdfast.blocking.grant import make_grant_factory
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
 from holdfast.runtime.clock import BootClock
-from holdfast.runtime.threads import CALLBACKS, NAMES
+from holdfast.runtime.threads import CALLBACK_EXECUTOR, NAMES
 from holdfast.sessions.holds import name_of, some_of
 
 if TYPE_CHECKING:
@@ -50,13 +50,13 @@ class LoopThread:
         self._pid = os.getpid()
         self.is_stopped: bool = False
         self._loop = _new_loop()
-        self.client: AsyncClient = AsyncClient(settings, ports, make_grant=grants_of(self))
+        self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
-        self._thread = threading.Thread(target=self._serve, name="holdfast", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
         self._calls: set[Call] = set()
         self._has_ended = False
         self._thread.start()
-        CALLBACKS.prepare()
+        CALLBACK_EXECUTOR.prepare()
         _threads.add(self)
 
     def run(
@@ -82,7 +82,7 @@ class LoopThread:
             raise ClientClosed("the client was closed")
         call = Call(work, give_back, self._calls)
         try:
-            self._hand_over(call)
+            self._submit_call(call)
             outcome, error = call.done.get()
         except BaseException:
             self.tell(Call.abandon, call)
@@ -95,15 +95,15 @@ class LoopThread:
         result: T = outcome
         return result
 
-    def _hand_over(self, call: Call) -> None:
+    def _submit_call(self, call: Call) -> None:
         """Submit a call to the event loop, or fail it if the loop has ended.
 
-        If the loop ends at this moment, either `_serve` finds the call or this method sees `_has_ended`.
+        If the loop ends at this moment, either `_run_loop` finds the call or this method sees `_has_ended`.
         """
         self._calls.add(call)
         self.tell(Call.start, call)
         if self._has_ended:
-            call.drop()
+            call.fail_as_closed()
 
     @property
     def is_ours(self) -> bool:
@@ -128,10 +128,10 @@ class LoopThread:
             return False
         if not self.is_stopped:
             self.is_stopped = True
-            self.tell(self._begin_end, threading.current_thread())
+            self.tell(self._start_shutdown, threading.current_thread())
         return True
 
-    def _begin_end(self, closing: threading.Thread) -> None:
+    def _start_shutdown(self, closing: threading.Thread) -> None:
         """Close the client on its loop, leaving the locks of still-running threads to expire.
 
         Releasing those locks would be unsafe:
@@ -151,7 +151,7 @@ class LoopThread:
         self._ending = self._loop.create_task(self.client.aclose(), name="holdfast: close")
         self._ending.add_done_callback(lambda _: self._loop.stop())
 
-    def _serve(self) -> None:
+    def _run_loop(self) -> None:
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
@@ -163,7 +163,7 @@ class LoopThread:
         finally:
             self._has_ended = True
             for call in list(self._calls):  # submitted after the loop's last iteration
-                call.drop()
+                call.fail_as_closed()
             self._loop.close()
 
 
@@ -199,33 +199,33 @@ class Call:
         self._give_back = give_back
         self._calls = calls
         self._task: asyncio.Task[Any] | None = None
-        self._returning: asyncio.Task[object] | None = None
+        self._undo_task: asyncio.Task[object] | None = None
 
     def start(self) -> None:
         """Start the coroutine as a task on the running loop."""
         self._task = asyncio.get_running_loop().create_task(self._work, name="holdfast: call")
-        self._task.add_done_callback(self._finished)
+        self._task.add_done_callback(self._deliver_result)
 
     def abandon(self) -> None:
         """Cancel the task, or undo its result, because the calling thread was interrupted."""
         task = self._task
         if task is None:
-            return self.drop()  # it was interrupted before the loop had started the call
+            return self.fail_as_closed()  # it was interrupted before the loop had started the call
         if task.cancel() or task.cancelled() or task.exception() is not None:
             return None
         work = self._give_back(task.result())
         if work is not None:
-            self._returning = asyncio.get_running_loop().create_task(work)
+            self._undo_task = asyncio.get_running_loop().create_task(work)
         return None
 
-    def drop(self) -> None:
+    def fail_as_closed(self) -> None:
         """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""
         self._calls.discard(self)
         if self._task is None:
             self._work.close()
         self.done.put((None, ClientClosed("the client was closed")))
 
-    def _finished(self, task: asyncio.Task[Any]) -> None:
+    def _deliver_result(self, task: asyncio.Task[Any]) -> None:
         self._calls.discard(self)
         if task.cancelled():
             self.done.put((None, ClientClosed("the client was closed")))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.blocking.iterating import End, next_of
+from holdfast.blocking.iterating import EndOfIteration, next_with_timeout
 from holdfast.runtime import forks
 
 if TYPE_CHECKING:
@@ -39,8 +39,8 @@ class BlockingWatch:
         return self
 
     def __next__(self) -> Event:
-        event = self._thread.run(next_of(self._thread, self._watch, self._timeout))
-        if isinstance(event, End):
+        event = self._thread.run(next_with_timeout(self._thread, self._watch, self._timeout))
+        if isinstance(event, EndOfIteration):
             raise StopIteration
         return event
 

@@ -13,7 +13,7 @@ from typing import Final, Generic, Literal, NoReturn, TypeVar
 
 import msgspec
 
-from holdfast.reading.text_encoding import looks_like_utf16, marked_encoding
+from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
 from holdfast.table.operations import ReleaseOutcome
 
 # These patterns parse msgspec's error messages; `tests/http` fails if their wording changes.
@@ -236,7 +236,9 @@ class Decoder(Generic[T]):
             refuse_invalid(str(error))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             kind = "msgpack" if msgpack else "JSON"
-            raise _bad_request(BODY, f"not valid {kind}: {_why(data, error)}") from None
+            raise _bad_request(
+                BODY, f"not valid {kind}: {_describe_decode_error(data, error)}"
+            ) from None
 
     def _without_nulls(self, data: bytes, *, msgpack: bool) -> bytes | None:
         """Re-encode a body without its null optional fields, or return None if it has none."""
@@ -261,10 +263,10 @@ def _bad_request(field: str, detail: str) -> Exception:
     return bad_request(field, detail)
 
 
-def _why(data: bytes, error: Exception) -> str:
+def _describe_decode_error(data: bytes, error: Exception) -> str:
     if not data:
         return "the body is empty"
-    if marked_encoding(data) is not None:
+    if encoding_from_bom(data) is not None:
         return "the body begins with a byte-order mark; send UTF-8 without one"
     if looks_like_utf16(data):
         return "the body is UTF-16; send UTF-8"

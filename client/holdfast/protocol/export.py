@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.protocol.history_views import record_view
-from holdfast.table.event_log import records_of
+from holdfast.table.event_log import decode_block
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ FORMAT: Final = 1
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-class TrailLine(msgspec.Struct, tag="trail", tag_field="line", frozen=True):
+class HeaderLine(msgspec.Struct, tag="trail", tag_field="line", frozen=True):
     """The header line of an event log export. `head` is the hexadecimal hash of the last sealed block."""
 
     format: int
@@ -53,7 +53,7 @@ class BlockLine(msgspec.Struct, tag="block", tag_field="line", frozen=True):
     hash: str
 
 
-class OpenLine(msgspec.Struct, tag="open", tag_field="line", frozen=True):
+class OpenBlockLine(msgspec.Struct, tag="open", tag_field="line", frozen=True):
     """The export line that precedes the newest events, which no hash covers yet."""
 
     first: int
@@ -77,18 +77,24 @@ def export(event_log: EventLog, cluster: str, after: int) -> Iterator[bytes]:
     before = event_log.blocks[first - 1].hash if first > 0 else event_log.before
     opened = event_log.read(event_log.open_first - 1, max(1, len(event_log.open)))
     first_revision = blocks[0].first if blocks else event_log.open_first
-    head = TrailLine(FORMAT, cluster, first_revision, event_log.last_revision, event_log.head.hex())
-    opening = OpenLine(event_log.open_first, len(opened), event_log.head.hex())
-    return _pieces(head, blocks, before, opening, opened)
+    head = HeaderLine(
+        FORMAT, cluster, first_revision, event_log.last_revision, event_log.head.hex()
+    )
+    opening = OpenBlockLine(event_log.open_first, len(opened), event_log.head.hex())
+    return _encode_chunks(head, blocks, before, opening, opened)
 
 
-def _pieces(
-    head: TrailLine, blocks: Sequence[Block], before: bytes, opening: OpenLine, opened: list[Record]
+def _encode_chunks(
+    head: HeaderLine,
+    blocks: Sequence[Block],
+    before: bytes,
+    opening: OpenBlockLine,
+    opened: list[Record],
 ) -> Iterator[bytes]:
     yield _encode_lines([head])
     count = len(opened)
     for block in blocks:
-        records = records_of(block)
+        records = decode_block(block)
         line = BlockLine(block.first, len(records), before.hex(), block.hash.hex())
         yield _encode_lines([line, *map(record_view, records)])
         before = block.hash

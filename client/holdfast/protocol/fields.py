@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.keys import why_no_key
 from holdfast.protocol.problems import bad_request
-from holdfast.table.limits import KEY_CHARS_SURELY_SHORT
+from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,7 +46,7 @@ def new_key(field: str, value: str) -> str:
     The rules are stricter than for reads, which must still reach keys that older versions granted.
     """
     if (
-        0 < len(value) <= KEY_CHARS_SURELY_SHORT
+        0 < len(value) <= KEY_CHARS_WITHIN_BYTE_LIMIT
         and value.isascii()
         and value.isprintable()
         and value[0] != " " != value[-1]
@@ -58,7 +58,7 @@ def new_key(field: str, value: str) -> str:
     return value
 
 
-def keys(values: Sequence[str], count_max: int) -> tuple[str, ...]:
+def validate_keys(values: Sequence[str], count_max: int) -> tuple[str, ...]:
     """Validate and return a non-empty list of distinct keys."""
     if not values:
         raise bad_request("keys", "is empty")
@@ -79,25 +79,25 @@ def prefix(value: str | None) -> str:
     return key("prefix", value) if value else ""
 
 
-def session(value: str) -> str:
+def validate_session_id(value: str) -> str:
     """Validate and return a session id."""
     if not _SESSION_ID.fullmatch(value):
         raise bad_request("session", f"must be {_SESSION_RULE}")
     return value
 
 
-def ttl(value: int, limits: Limits) -> None:
+def validate_ttl(value: int, limits: Limits) -> None:
     """Check that a TTL is within the configured limits."""
     in_range("ttl_ms", value, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
-def token(value: int) -> int:
+def validate_token(value: int) -> int:
     """Validate and return a fencing token."""
     in_range("token", value, 1, wire.INTEGER_MAX)
     return value
 
 
-def request_id(value: int | str) -> None:
+def validate_request_id(value: int | str) -> None:
     """Validate an integer or string request id."""
     if isinstance(value, int):
         in_range("request_id", value, 0, wire.INTEGER_MAX)
@@ -110,29 +110,29 @@ def request_id(value: int | str) -> None:
         raise bad_request("request_id", "has a control character")
 
 
-def text(field: str, value: str | None, bytes_max: int) -> str | None:
+def validate_label(field: str, value: str | None, bytes_max: int) -> str | None:
     """Validate and return an optional label. Labels are printed in terminals, so control characters are rejected."""
-    if value is None or _is_plain(value, bytes_max):
+    if value is None or _is_short_and_printable(value, bytes_max):
         return value
     if _CONTROL.search(value):
         raise bad_request(field, "has a control character")
-    return payload(field, value, bytes_max)
+    return validate_payload(field, value, bytes_max)
 
 
-def owner(value: str | None) -> str | None:
+def validate_owner(value: str | None) -> str | None:
     """Validate and return an optional owner name."""
-    return text("owner", value, wire.OWNER_BYTES_MAX)
+    return validate_label("owner", value, wire.OWNER_BYTES_MAX)
 
 
-def said(field: str, value: str, bytes_max: int) -> str:
+def validate_required_label(field: str, value: str, bytes_max: int) -> str:
     """Validate and return a label that must not be blank, such as an operator's name or reason."""
     if not value.strip():
         raise bad_request(field, "is empty")
-    text(field, value, bytes_max)
+    validate_label(field, value, bytes_max)
     return value
 
 
-def payload(field: str, value: str, bytes_max: int) -> str:
+def validate_payload(field: str, value: str, bytes_max: int) -> str:
     """Check the size of application-defined text and return it."""
     if len(value) * 4 > bytes_max and len(value.encode()) > bytes_max:
         raise bad_request(field, f"is longer than {bytes_max} bytes of UTF-8")
@@ -142,7 +142,7 @@ def payload(field: str, value: str, bytes_max: int) -> str:
 def in_range(field: str, value: int, low: int, high: int) -> None:
     """Raise a 400 `Problem` unless `low <= value <= high`."""
     if not low <= value <= high:
-        raise bad_request(field, f"is {_shown(value)}; it must be from {low} to {high}")
+        raise bad_request(field, f"is {_format_integer(value)}; it must be from {low} to {high}")
 
 
 def page_limit(value: int | None, default: int, limit_max: int) -> int:
@@ -153,11 +153,11 @@ def page_limit(value: int | None, default: int, limit_max: int) -> int:
     return value
 
 
-def _is_plain(value: str, bytes_max: int) -> bool:
+def _is_short_and_printable(value: str, bytes_max: int) -> bool:
     """Return whether text is printable and short enough to need no further validation."""
     return len(value) * 4 <= bytes_max and value.isprintable()
 
 
-def _shown(value: int) -> str:
+def _format_integer(value: int) -> str:
     # An integer of a JSON body may have thousands of digits, and Python refuses to print those.
     return str(value) if abs(value) <= wire.INTEGER_MAX else "beyond 2^53"

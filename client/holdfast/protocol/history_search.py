@@ -31,9 +31,9 @@ class HistorySearch:
     def step(self, event_log: EventLog) -> bool:
         """Search the next few blocks and return whether the page is complete."""
         read, found = self._read, self.found
-        records, self._after = event_log.some_of_key(read.key, self._after, BLOCKS_PER_STEP)
+        records, self._after = event_log.search_key_events(read.key, self._after, BLOCKS_PER_STEP)
         for record in records:
-            if not _within(record, read):
+            if not _is_in_time_range(record, read):
                 continue
             if len(found) == read.limit:
                 self.following = found[-1].revision
@@ -42,7 +42,7 @@ class HistorySearch:
         return self._after >= event_log.last_revision
 
 
-def _within(record: Record, read: ReadHistory) -> bool:
+def _is_in_time_range(record: Record, read: ReadHistory) -> bool:
     if read.from_ms is not None and record.wall_ms < read.from_ms:
         return False
     return read.to_ms is None or record.wall_ms <= read.to_ms

@@ -90,7 +90,7 @@ class DurationsView(msgspec.Struct, frozen=True):
     max: int
 
 
-class GrantFigures(msgspec.Struct, frozen=True):
+class GrantStatistics(msgspec.Struct, frozen=True):
     """Wait and hold time statistics of a key's recent grants. Durations are null if there are no samples."""
 
     count: int
@@ -109,7 +109,7 @@ class ExplanationView(msgspec.Struct, frozen=True):
     closed: ClosureView | None
     checkpoint: CheckpointView | None
     previous: PreviousView | None
-    grants: GrantFigures
+    grants: GrantStatistics
     late_writes: list[LateWriteView] = []
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
@@ -155,7 +155,7 @@ def explanation_view(
     lock = lock_state(explanation.lock, session_ref, waiters_shown_max)
     # The machine explains the head of the queue; its bound may be smaller than ours.
     explained = zip(lock.waiters, explanation.blockers, strict=False)
-    figures = GrantFigures(
+    figures = GrantStatistics(
         explanation.waited.count,
         _durations(explanation.waited),
         _durations(explanation.held),
@@ -164,7 +164,7 @@ def explanation_view(
     return ExplanationView(
         lock.key,
         lock.holders,
-        [_explained(waiter, blockers, session_ref) for waiter, blockers in explained],
+        [_explain_waiter(waiter, blockers, session_ref) for waiter, blockers in explained],
         lock.queue_length,
         lock.closed,
         lock.checkpoint,
@@ -174,7 +174,7 @@ def explanation_view(
     )
 
 
-def _explained(
+def _explain_waiter(
     waiter: QueuedView, blockers: Iterable[Blocker], session_ref: Callable[[str], str]
 ) -> ExplainedWaiter:
     waits_for = [

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from holdfast.protocol import bodies
     from holdfast.table import Limits
     from holdfast.table.outcomes import ClosedBy
-    from holdfast.table.top import By
+    from holdfast.table.top import RankBy
 
 LIST_LIMIT_DEFAULT: Final = 100
 
@@ -72,7 +72,7 @@ class ReadTop:
     """A validated request for the most contended or longest-held locks."""
 
     prefix: str
-    by: By
+    by: RankBy
     limit: int
 
 
@@ -104,19 +104,19 @@ def open_session(
     body: bodies.OpenBody, new_session: Callable[[], str], limits: Limits
 ) -> OpenSession:
     """Build a validated `OpenSession`, calling `new_session` for an id if the body has none."""
-    session = new_session() if body.session is None else fields.session(body.session)
-    fields.ttl(body.ttl_ms, limits)
-    return OpenSession(session, body.ttl_ms, fields.owner(body.owner))
+    session = new_session() if body.session is None else fields.validate_session_id(body.session)
+    fields.validate_ttl(body.ttl_ms, limits)
+    return OpenSession(session, body.ttl_ms, fields.validate_owner(body.owner))
 
 
 def renew_session(body: bodies.SessionBody) -> RenewSession:
     """Build a validated `RenewSession` from a request body."""
-    return RenewSession(fields.session(body.session))
+    return RenewSession(fields.validate_session_id(body.session))
 
 
 def close_session(body: bodies.SessionBody) -> CloseSession:
     """Build a validated `CloseSession` from a request body."""
-    return CloseSession(fields.session(body.session))
+    return CloseSession(fields.validate_session_id(body.session))
 
 
 # -- locks -----------------------------------------------------------------------------------------------------------------
@@ -124,15 +124,15 @@ def close_session(body: bodies.SessionBody) -> CloseSession:
 
 def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Limits) -> Acquire:
     """Build a validated `Acquire`, calling `new_session` for an implicit session's id if the body has none."""
-    keys = _keys(body, limits.keys_per_acquire_max)
+    keys = _parse_keys(body, limits.keys_per_acquire_max)
     if body.session is None and body.ttl_ms is None:
         raise bad_request("session", "is required unless ttl_ms is given")
-    session = new_session() if body.session is None else fields.session(body.session)
+    session = new_session() if body.session is None else fields.validate_session_id(body.session)
     if body.ttl_ms is not None:
-        fields.ttl(body.ttl_ms, limits)
+        fields.validate_ttl(body.ttl_ms, limits)
     if body.wait_ms != 0:
         fields.in_range("wait_ms", body.wait_ms, 0, limits.wait_ms_max)
-    terms = _terms(body)
+    terms = _parse_terms(body)
     if (attempt := body.attempt) is not None:
         if terms is not PLAIN:
             raise bad_request(
@@ -140,7 +140,7 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
             )
         if not attempt.digest:
             raise bad_request("attempt.digest", "is empty")
-        fields.text("attempt.digest", attempt.digest, wire.DIGEST_BYTES_MAX)
+        fields.validate_label("attempt.digest", attempt.digest, wire.DIGEST_BYTES_MAX)
         terms = Terms(attempt=Attempt(keys[0], attempt.digest, bool(attempt.recover)))
     _check_request_id(body)
     return Acquire(
@@ -150,13 +150,13 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
         body.wait_ms,
         body.request_id,
         body.settled,
-        None if body.owner is None else fields.owner(body.owner),
-        fields.text("context", body.context, wire.CONTEXT_BYTES_MAX),
+        None if body.owner is None else fields.validate_owner(body.owner),
+        fields.validate_label("context", body.context, wire.CONTEXT_BYTES_MAX),
         terms,
     )
 
 
-def _keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
+def _parse_keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
     key, keys = body.key, body.keys
     if keys is None:
         if key is None:
@@ -164,10 +164,10 @@ def _keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
         return (fields.new_key("key", key),)
     if key is not None:
         raise bad_request("keys", "cannot be combined with key; give only one")
-    return fields.keys(keys, count_max)
+    return fields.validate_keys(keys, count_max)
 
 
-def _terms(body: bodies.AcquireBody) -> Terms:
+def _parse_terms(body: bodies.AcquireBody) -> Terms:
     if body.limit is not None:
         if body.mode == "exclusive":
             raise bad_request("limit", "requires mode=shared")
@@ -189,7 +189,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
     if body.request_id is not None:
         if body.session is None:
             raise bad_request("request_id", "requires session, because request ids are per session")
-        fields.request_id(body.request_id)
+        fields.validate_request_id(body.request_id)
     if body.settled is not None:
         if body.session is None:
             raise bad_request("settled", "needs session")
@@ -198,7 +198,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
 
 def release(body: bodies.ReleaseBody) -> Release:
     """Build a validated `Release` from a request body."""
-    session, token = fields.session(body.session), fields.token(body.token)
+    session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.outcome is None:
         return Release(session, token)
     return ReleaseWithOutcome(session, token, body.outcome)
@@ -207,30 +207,35 @@ def release(body: bodies.ReleaseBody) -> Release:
 def complete(body: bodies.CompleteBody) -> Complete:
     """Build a validated `Complete` from a request body."""
     _check_done_record(body.result, body.retain_ms)
-    session, token = fields.session(body.session), fields.token(body.token)
+    session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.keys is None:
         return Complete(session, token, body.result, body.retain_ms)
-    keys = fields.keys(body.keys, wire.KEYS_PER_ACQUIRE_MAX)
+    keys = fields.validate_keys(body.keys, wire.KEYS_PER_ACQUIRE_MAX)
     return CompleteKeys(session, token, body.result, body.retain_ms, keys)
 
 
 def _check_done_record(result: str, retain_ms: int) -> None:
     fields.in_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
-    fields.payload("result", result, wire.RESULT_BYTES_MAX)
+    fields.validate_payload("result", result, wire.RESULT_BYTES_MAX)
 
 
 def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
     """Build a validated `Checkpoint` from a request body."""
-    value = fields.payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
+    value = fields.validate_payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
     if body.number is not None:
         fields.in_range("number", body.number, 1, wire.INTEGER_MAX)
-    return Checkpoint(fields.session(body.session), fields.token(body.token), value, body.number)
+    return Checkpoint(
+        fields.validate_session_id(body.session),
+        fields.validate_token(body.token),
+        value,
+        body.number,
+    )
 
 
 def cancel(body: bodies.CancelBody) -> Cancel:
     """Build a validated `Cancel` from a request body."""
-    fields.request_id(body.request_id)
-    return Cancel(fields.session(body.session), body.request_id)
+    fields.validate_request_id(body.request_id)
+    return Cancel(fields.validate_session_id(body.session), body.request_id)
 
 
 def late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
@@ -246,14 +251,18 @@ def late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
 
 def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
     """Build a validated `ForceRelease` from a request body."""
-    token = None if body.token is None else fields.token(body.token)
-    return ForceRelease(fields.key("key", body.key), token, *_said(body.reason, body.operator))
+    token = None if body.token is None else fields.validate_token(body.token)
+    return ForceRelease(
+        fields.key("key", body.key),
+        token,
+        *_validate_reason_and_operator(body.reason, body.operator),
+    )
 
 
 def resolve(body: bodies.ResolveBody) -> Resolve:
     """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
-    key, token = fields.key("key", body.key), fields.token(body.token)
-    reason, operator = _said(body.reason, body.operator)
+    key, token = fields.key("key", body.key), fields.validate_token(body.token)
+    reason, operator = _validate_reason_and_operator(body.reason, body.operator)
     if body.result is None:
         if body.retain_ms is not None:
             raise bad_request("retain_ms", "requires result; without a result the key is reopened")
@@ -263,10 +272,10 @@ def resolve(body: bodies.ResolveBody) -> Resolve:
     return ResolveDone(key, token, reason, operator, body.result, retain_ms)
 
 
-def _said(reason: str, operator: str) -> tuple[str, str]:
+def _validate_reason_and_operator(reason: str, operator: str) -> tuple[str, str]:
     return (
-        fields.said("reason", reason, wire.REASON_BYTES_MAX),
-        fields.said("operator", operator, wire.OPERATOR_BYTES_MAX),
+        fields.validate_required_label("reason", reason, wire.REASON_BYTES_MAX),
+        fields.validate_required_label("operator", operator, wire.OPERATOR_BYTES_MAX),
     )
 
 
@@ -305,21 +314,21 @@ def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
         if named and name != named[0] and getattr(body, name) is not None:
             raise bad_request(name, f"cannot be combined with {named[0]}")
     if body.session_ref is not None:
-        fields.text("session_ref", body.session_ref, wire.OWNER_BYTES_MAX)
+        fields.validate_label("session_ref", body.session_ref, wire.OWNER_BYTES_MAX)
     if body.token is not None:
-        fields.token(body.token)
+        fields.validate_token(body.token)
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    owner = fields.owner(body.owner) or ""
+    owner = fields.validate_owner(body.owner) or ""
     return ReadSessions(owner, body.session_ref, body.token, limit)
 
 
 def step_down(body: bodies.StepDownBody) -> dict[str, str]:
     """Validate a step-down request and return its reason and operator, where given."""
     bounds = {"reason": wire.REASON_BYTES_MAX, "operator": wire.OPERATOR_BYTES_MAX}
-    told = {name: getattr(body, name) for name in bounds}
+    values = {name: getattr(body, name) for name in bounds}
     return {
-        name: fields.said(name, value, bounds[name])
-        for name, value in told.items()
+        name: fields.validate_required_label(name, value, bounds[name])
+        for name, value in values.items()
         if value is not None
     }
 

@@ -15,11 +15,11 @@ from holdfast.protocol.views import (
     BlockedView,
     ClosureView,
     HolderView,
-    blocked_view,
     closure_view,
+    deadlock_edge_view,
     holder_view,
 )
-from holdfast.table.limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
+from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.outcomes import Overloaded
 from holdfast.wire import Code
 
@@ -161,7 +161,7 @@ def of_refusal(refused: Refused, session_ref: Callable[[str], str]) -> Problem:
     code = Code(refused.code)
     held = code is Code.HELD
     # Below format level 3, the table does not truncate the list of holders.
-    told = refused.holders[:HOLDERS_TOLD_MAX]
+    listed = refused.holders[:REPORTED_HOLDERS_MAX]
     count = len(refused.holders) + refused.more_holders
     return Problem(
         code,
@@ -169,10 +169,14 @@ def of_refusal(refused: Refused, session_ref: Callable[[str], str]) -> Problem:
         field=refused.field,
         limit=refused.limit,
         ended=refused.ended,
-        holders=[holder_view(h, session_ref) for h in told] if held else None,
-        holder_count=count if count > HOLDERS_TOLD_MAX else None,
+        holders=[holder_view(h, session_ref) for h in listed] if held else None,
+        holder_count=count if count > REPORTED_HOLDERS_MAX else None,
         queue_length=refused.queue_length if held else None,
         closed=closure_view(refused.closed) if refused.closed is not None else None,
-        cycle=[blocked_view(step, session_ref) for step in refused.cycle[:CIRCLE_TOLD_MAX]] or None,
+        cycle=[
+            deadlock_edge_view(step, session_ref)
+            for step in refused.cycle[:REPORTED_CYCLE_EDGES_MAX]
+        ]
+        or None,
         retry_after_ms=refused.retry_after_ms if isinstance(refused, Overloaded) else None,
     )

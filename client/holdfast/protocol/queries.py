@@ -74,7 +74,7 @@ def wants_state_hash(values: dict[str, str]) -> bool:
     return value == "true"
 
 
-def integer(values: dict[str, str], name: str) -> int | None:
+def parse_optional_integer(values: dict[str, str], name: str) -> int | None:
     """Return a non-negative integer query parameter, or None if it is absent."""
     value = values.get(name)
     return None if value is None else _integer(name, value)
@@ -96,7 +96,10 @@ def required(values: dict[str, str], name: str) -> str:
 def locks(values: dict[str, str]) -> bodies.ReadBody:
     """Convert the query of a lock listing to the equivalent request body."""
     return bodies.ReadBody(
-        values.get("key"), values.get("prefix"), integer(values, "limit"), values.get("after")
+        values.get("key"),
+        values.get("prefix"),
+        parse_optional_integer(values, "limit"),
+        values.get("after"),
     )
 
 
@@ -104,7 +107,7 @@ def check(values: dict[str, str]) -> tuple[str, int]:
     """Return the validated key and token of `GET /v1/locks/check`."""
     key = required(values, "key")
     token = _integer("token", required(values, "token"))
-    return fields.key("key", key), fields.token(token)
+    return fields.key("key", key), fields.validate_token(token)
 
 
 def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
@@ -115,7 +118,7 @@ def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
     return bodies.ClosedReadBody(
         values.get("prefix"),
         cast("ClosedBy | None", by),
-        integer(values, "limit"),
+        parse_optional_integer(values, "limit"),
         values.get("after"),
     )
 
@@ -124,16 +127,16 @@ def history(values: dict[str, str]) -> bodies.HistoryBody:
     """Convert the query of a history request to the equivalent request body."""
     return bodies.HistoryBody(
         required(values, "key"),
-        integer(values, "from_ms"),
-        integer(values, "to_ms"),
-        integer(values, "after"),
-        integer(values, "limit"),
+        parse_optional_integer(values, "from_ms"),
+        parse_optional_integer(values, "to_ms"),
+        parse_optional_integer(values, "after"),
+        parse_optional_integer(values, "limit"),
     )
 
 
 def revision(values: dict[str, str]) -> int | None:
     """Return the event log revision in the `after` parameter, or None if it is absent."""
-    after = integer(values, "after")
+    after = parse_optional_integer(values, "after")
     if after is not None:
         fields.in_range("after", after, 0, wire.INTEGER_MAX)
     return after

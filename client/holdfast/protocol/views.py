@@ -339,7 +339,7 @@ def closure_view(closed: ClosedView) -> ClosureView:
     )
 
 
-def blocked_view(blocked: Blocked, session_ref: Callable[[str], str]) -> BlockedView:
+def deadlock_edge_view(blocked: Blocked, session_ref: Callable[[str], str]) -> BlockedView:
     """Convert an edge of a deadlock cycle to its response form, hiding its session id."""
     return BlockedView(
         session_ref(blocked.session), blocked.context, blocked.owner, blocked.key, blocked.token

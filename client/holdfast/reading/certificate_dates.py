@@ -42,16 +42,16 @@ def _not_after(der: bytes) -> datetime:
 
     Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter.
     """
-    certificate = _expect(der, _SEQUENCE)[0]
-    fields = _expect(certificate, _SEQUENCE)[0]
-    tag, _, rest = _element(fields)
+    certificate = _expect_der_tag(der, _SEQUENCE)[0]
+    fields = _expect_der_tag(certificate, _SEQUENCE)[0]
+    tag, _, rest = _read_der_element(fields)
     if tag == _VERSION:
-        _, _, rest = _element(rest)
+        _, _, rest = _read_der_element(rest)
     for _ in ("signature", "issuer"):
-        _, _, rest = _element(rest)
-    validity = _expect(rest, _SEQUENCE)[0]
-    _, _, rest = _element(validity)
-    tag, value, _ = _element(rest)
+        _, _, rest = _read_der_element(rest)
+    validity = _expect_der_tag(rest, _SEQUENCE)[0]
+    _, _, rest = _read_der_element(validity)
+    tag, value, _ = _read_der_element(rest)
     text = value.decode("ascii")
     if tag == _UTC_TIME:
         # Two digits of the year: 50 to 99 are of the last century.
@@ -61,14 +61,14 @@ def _not_after(der: bytes) -> datetime:
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
 
 
-def _expect(data: bytes, tag: int) -> tuple[bytes, bytes]:
-    found, value, rest = _element(data)
+def _expect_der_tag(data: bytes, tag: int) -> tuple[bytes, bytes]:
+    found, value, rest = _read_der_element(data)
     if found != tag:
         raise ValueError("the PEM block is not a certificate")
     return value, rest
 
 
-def _element(data: bytes) -> tuple[int, bytes, bytes]:
+def _read_der_element(data: bytes) -> tuple[int, bytes, bytes]:
     """Split DER data into the first element's tag, its value and the remainder, or raise `ValueError`."""
     if len(data) < 2:
         raise ValueError("the certificate is truncated")

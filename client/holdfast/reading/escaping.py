@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_PERHAPS: Final = re.compile(r"[^\x20-\x7e]")
+_NOT_PRINTABLE_ASCII: Final = re.compile(r"[^\x20-\x7e]")
 
 
 def escaped(text: str) -> str:
@@ -27,10 +27,10 @@ def escaped_lines(text: str) -> str:
 
 def escaped_json(document: str) -> str:
     """Replace non-printable characters in a JSON document with equivalent JSON escapes."""
-    return _PERHAPS.sub(_in_json, document)
+    return _NOT_PRINTABLE_ASCII.sub(_escape_json_character, document)
 
 
-def _in_json(found: re.Match[str]) -> str:
+def _escape_json_character(found: re.Match[str]) -> str:
     char = found[0]
     if char.isprintable() or char == "\n":
         return char

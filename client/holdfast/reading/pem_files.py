@@ -22,7 +22,7 @@ CHAIN_MAX: Final = 16
 _BLOCK: Final = re.compile(
     rb"-----BEGIN (?P<kind>[A-Z0-9 ]+)-----.*?-----END (?P=kind)-----", re.DOTALL
 )
-_BINARY: Final = (b"\x30\x80", b"\x30\x81", b"\x30\x82", b"\x30\x83")
+_DER_PREFIXES: Final = (b"\x30\x80", b"\x30\x81", b"\x30\x82", b"\x30\x83")
 """The leading bytes that identify a binary DER file."""
 
 
@@ -43,11 +43,11 @@ def blocks(path: Path) -> str:
         raise PemError(path, "is not a PEM file: it is too long") from None
     except (OSError, ValueError) as error:
         raise PemError(path, f"cannot be read: {reason_of(error)}") from None
-    if text_encoding.marked_encoding(data) == "utf-16" or text_encoding.looks_like_utf16(data):
+    if text_encoding.encoding_from_bom(data) == "utf-16" or text_encoding.looks_like_utf16(data):
         raise PemError(
             path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark"
         )
-    if data.startswith(_BINARY):
+    if data.startswith(_DER_PREFIXES):
         detail = (
             "is not a PEM file: it is binary (DER or PKCS #12); convert it with "
             "openssl x509 -inform DER, openssl pkey -inform DER, or openssl pkcs12"
@@ -70,14 +70,14 @@ def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         context.load_cert_chain(certificate, key, password=lambda: b"")
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
-            raise _mismatch(certificate, key) from None
+            raise _key_mismatch_error(certificate, key) from None
         raise PemError(key, f"cannot be used: {reason_of(error)}") from None
     except OSError as error:  # replaced between two readings
         raise PemError(key, f"cannot be read: {reason_of(error)}") from None
 
 
-def _mismatch(certificate: Path, key: Path) -> PemError:
-    place = _place_of_leaf(certificate, key)
+def _key_mismatch_error(certificate: Path, key: Path) -> PemError:
+    place = _find_leaf_position(certificate, key)
     if place is None:
         detail = f"is not the key of {str(certificate)!r}; give the matching private key"
         return PemError(key, detail)
@@ -95,7 +95,7 @@ def reason_of(error: Exception) -> str:
     return (error.strerror if isinstance(error, OSError) else None) or str(error)
 
 
-def _place_of_leaf(certificate: Path, key: Path) -> int | None:
+def _find_leaf_position(certificate: Path, key: Path) -> int | None:
     """Return the 1-based position of the certificate that matches a private key, or None."""
     chain = [match[0] for match in _BLOCK.finditer(certificate.read_bytes())]
     for number, block in enumerate(chain[:CHAIN_MAX], 1):

@@ -12,7 +12,7 @@ from typing import Final
 SPACES: Final = "\u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
 """The regular expression character ranges of non-ASCII spaces."""
 
-_SHOWS_NOTHING: Final = (
+_INVISIBLE_CHARACTERS: Final = (
     "\u0000-\u001f\u007f-\u009f"  # control characters
     "\u00ad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180e\u200b\u200e\u200f"
     "\u2028-\u202e\u2060-\u206f\u2800\u3164\ufeff\uffa0\ufff0-\ufffb"
@@ -20,14 +20,16 @@ _SHOWS_NOTHING: Final = (
 )
 
 _HIDDEN: Final = re.compile(
-    f"[{SPACES}{_SHOWS_NOTHING}]"
+    f"[{SPACES}{_INVISIBLE_CHARACTERS}]"
     # Joiners are valid in some scripts and in emoji, but invisible next to a Latin letter.
     "|(?<![\u0600-\U0010ffff])[\u200c\u200d]|[\u200c\u200d](?![\u0600-\U0010ffff])"
     # Variation selectors are likewise valid only after a symbol.
     "|(?<![\u00a9\u00ae\u2000-\U0010ffff])[\ufe00-\ufe0f](?!\u20e3)"
 )
 _SPACE: Final = re.compile(f"[{SPACES}]")
-_AROUND: Final = re.compile(f"^[\\s{_SHOWS_NOTHING}]+|[\\s{_SHOWS_NOTHING}]+$")
+_SURROUNDING_BLANKS: Final = re.compile(
+    f"^[\\s{_INVISIBLE_CHARACTERS}]+|[\\s{_INVISIBLE_CHARACTERS}]+$"
+)
 
 _CONTROL_NAMES: Final = {"\t": "a tab", "\n": "a line end", "\r": "a line end", "\0": "a zero byte"}
 
@@ -51,7 +53,7 @@ def described(character: str) -> str:
 
 def trimmed(text: str) -> str:
     """Strip leading and trailing whitespace and invisible characters."""
-    return _AROUND.sub("", text)
+    return _SURROUNDING_BLANKS.sub("", text)
 
 
 def as_seen(text: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import codecs
 from typing import Final
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig", "UTF-8"),
     (codecs.BOM_UTF32_LE, "utf-32", "UTF-32"),  # before UTF-16, whose mark it begins with
     (codecs.BOM_UTF32_BE, "utf-32", "UTF-32"),
@@ -26,14 +26,14 @@ class NotText(ValueError):
     """A file cannot be decoded as text. The message gives the cause and remedy, as a phrase to follow the file name."""
 
 
-def marked_encoding(data: bytes) -> str | None:
+def encoding_from_bom(data: bytes) -> str | None:
     """Return the codec named by a leading byte-order mark, or None if there is none."""
-    return next((codec for mark, codec, _ in _MARKS if data.startswith(mark)), None)
+    return next((codec for mark, codec, _ in _BYTE_ORDER_MARKS if data.startswith(mark)), None)
 
 
 def decoded(data: bytes) -> str:
     """Decode the contents of a file, dropping any byte-order mark, or raise `NotText`."""
-    for mark, codec, name in _MARKS:
+    for mark, codec, name in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             try:
                 return data.decode(codec)
@@ -54,7 +54,7 @@ def encoding_of(head: bytes) -> str:
     """Return the codec for a file that starts with `head`, or raise `NotText`."""
     if looks_like_utf16(head):
         raise NotText(f"is UTF-16 without a byte-order mark; {SAVE_AS_UTF8}")
-    return marked_encoding(head) or "utf-8"
+    return encoding_from_bom(head) or "utf-8"
 
 
 def looks_like_utf16(data: bytes) -> bool:

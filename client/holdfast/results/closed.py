@@ -100,7 +100,7 @@ class Blocked:
     token: int | None
 
 
-def closure_of(raw: object) -> Closure | None:
+def parse_closure(raw: object) -> Closure | None:
     """Parse the `closed` field of a lock or error response."""
     if not isinstance(raw, Mapping):
         return None
@@ -117,11 +117,11 @@ def closure_of(raw: object) -> Closure | None:
 
 def closed_page_of(raw: Mapping[str, Any]) -> ClosedPage:
     """Parse the response to a listing of closed keys."""
-    found = (closure_of(each) for each in raw.get("closed") or ())
+    found = (parse_closure(each) for each in raw.get("closed") or ())
     return ClosedPage(tuple(each for each in found if each is not None), raw.get("next"), raw)
 
 
-def checkpoint_of(raw: object) -> Checkpoint | None:
+def parse_checkpoint(raw: object) -> Checkpoint | None:
     """Parse a checkpoint from a response, returning None if there is none."""
     if raw is None or not isinstance(raw, Mapping) or "value" not in raw:
         return None
@@ -131,12 +131,12 @@ def checkpoint_of(raw: object) -> Checkpoint | None:
 def checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoint | None]:
     """Parse the `checkpoint` field of an acquire response into a mapping by key."""
     if len(keys) == 1:
-        return {keys[0]: checkpoint_of(raw)}
+        return {keys[0]: parse_checkpoint(raw)}
     found = raw if isinstance(raw, Mapping) else {}
-    return {key: checkpoint_of(found.get(key)) for key in keys}
+    return {key: parse_checkpoint(found.get(key)) for key in keys}
 
 
-def fences_of(keys: tuple[str, ...], raw: object) -> dict[str, int]:
+def parse_fences(keys: tuple[str, ...], raw: object) -> dict[str, int]:
     """Parse the `fence` field of an acquire response into a mapping by key, which is empty for a semaphore."""
     if type(raw) is int:
         return dict.fromkeys(keys, raw)
@@ -145,7 +145,7 @@ def fences_of(keys: tuple[str, ...], raw: object) -> dict[str, int]:
     return {} if raw is None else dict.fromkeys(keys, _integer(raw))
 
 
-def cycle_of(raw: object) -> tuple[Blocked, ...]:
+def parse_deadlock_cycle(raw: object) -> tuple[Blocked, ...]:
     """Parse the `cycle` field of a deadlock error response."""
     return tuple(
         Blocked(

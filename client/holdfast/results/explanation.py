@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from holdfast.results.locks import LockInfo, Waiter, lock_of, waiters_of
-from holdfast.results.records import LateWrite, late_writes_of
+from holdfast.results.locks import LockInfo, Waiter, lock_of, parse_waiters
+from holdfast.results.records import LateWrite, parse_late_writes
 from holdfast.wire import MS_PER_SECOND
 
 
@@ -72,22 +72,22 @@ def explanation_of(raw: Mapping[str, Any]) -> Explanation:
     """Parse the response to an explain request."""
     waiters = raw.get("waiters") or ()
     blockers = [
-        tuple(_blocker(each) for each in waiter.get("waits_for") or ()) for waiter in waiters
+        tuple(_parse_blocker(each) for each in waiter.get("waits_for") or ()) for waiter in waiters
     ]
     figures = raw["grants"]
     return Explanation(
         lock=lock_of(raw),
-        waits_for=tuple(zip(waiters_of(raw.get("waiters")), blockers, strict=True)),
+        waits_for=tuple(zip(parse_waiters(raw.get("waiters")), blockers, strict=True)),
         grants=int(figures["count"]),
-        waited=_durations(figures.get("waited_ms")),
-        held=_durations(figures.get("held_ms")),
+        waited=_parse_durations(figures.get("waited_ms")),
+        held=_parse_durations(figures.get("held_ms")),
         since=int(figures["since_revision"]),
         raw=raw,
-        late_writes=late_writes_of(raw),
+        late_writes=parse_late_writes(raw),
     )
 
 
-def _blocker(raw: Mapping[str, Any]) -> Blocker:
+def _parse_blocker(raw: Mapping[str, Any]) -> Blocker:
     return Blocker(
         key=str(raw["key"]),
         token=int(raw["token"]),
@@ -97,7 +97,7 @@ def _blocker(raw: Mapping[str, Any]) -> Blocker:
     )
 
 
-def _durations(raw: Mapping[str, Any] | None) -> Durations | None:
+def _parse_durations(raw: Mapping[str, Any] | None) -> Durations | None:
     if raw is None:
         return None
     return Durations(int(raw["p50"]) / MS_PER_SECOND, int(raw["max"]) / MS_PER_SECOND)

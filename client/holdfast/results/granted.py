@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from holdfast.results.closed import Checkpoint, checkpoints_by_key, fences_of
+from holdfast.results.closed import Checkpoint, checkpoints_by_key, parse_fences
 from holdfast.results.locks import MS_PER_SECOND, Previous, previous_by_key
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def granted_by_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
         sent_at,
         int(body["remaining_ms"]) / MS_PER_SECOND,
         int(body["token"]),
-        fences_of(keys, body["fence"]),
+        parse_fences(keys, body["fence"]),
         keys,
         str(body.get("mode", "exclusive")),
         previous_by_key(keys, body.get("previous")),

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.results.closed import checkpoint_of, closure_of
+from holdfast.results.closed import parse_checkpoint, parse_closure
 from holdfast.runtime.values import value
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ class ClusterInfo:
     raw: Mapping[str, Any] = field(repr=False, compare=False)
 
 
-def previous_of(raw: object) -> Previous | None:
+def parse_previous_hold(raw: object) -> Previous | None:
     """Parse the record of a previous hold, returning None if there is none."""
     if not isinstance(raw, dict):
         return None
@@ -189,13 +189,13 @@ def previous_of(raw: object) -> Previous | None:
 def previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | None]:
     """Parse the `previous` field of an acquire response (one record, a list or a mapping) into a mapping by key."""
     if isinstance(raw, list):
-        return {key: previous_of(each) for key, each in zip(keys, raw, strict=False)}
+        return {key: parse_previous_hold(each) for key, each in zip(keys, raw, strict=False)}
     if isinstance(raw, dict) and not isinstance(raw.get("token"), int):
-        return {key: previous_of(raw.get(key)) for key in keys}
-    return {key: previous_of(raw) for key in keys}
+        return {key: parse_previous_hold(raw.get(key)) for key in keys}
+    return {key: parse_previous_hold(raw) for key in keys}
 
 
-def holders_of(raw: object) -> tuple[Holder, ...]:
+def parse_holders(raw: object) -> tuple[Holder, ...]:
     """Parse the `holders` field of a lock or error response."""
     return tuple(
         Holder(
@@ -208,11 +208,11 @@ def holders_of(raw: object) -> tuple[Holder, ...]:
             context=each.get("context"),
             held=int(each.get("held_ms", 0)) / MS_PER_SECOND,
         )
-        for each in _dicts(raw)
+        for each in _filter_dicts(raw)
     )
 
 
-def waiters_of(raw: object) -> tuple[Waiter, ...]:
+def parse_waiters(raw: object) -> tuple[Waiter, ...]:
     """Parse the `waiters` field of a lock response."""
     return tuple(
         Waiter(
@@ -225,29 +225,29 @@ def waiters_of(raw: object) -> tuple[Waiter, ...]:
             context=each.get("context"),
             waited=int(each.get("waited_ms", 0)) / MS_PER_SECOND,
         )
-        for each in _dicts(raw)
+        for each in _filter_dicts(raw)
     )
 
 
 def lock_of(raw: Mapping[str, Any]) -> LockInfo:
     """Parse the response to a read of one key."""
-    waiters = waiters_of(raw.get("waiters"))
+    waiters = parse_waiters(raw.get("waiters"))
     return LockInfo(
         key=str(raw["key"]),
-        holders=holders_of(raw.get("holders")),
+        holders=parse_holders(raw.get("holders")),
         waiters=waiters,
         queue_length=int(raw.get("queue_length", len(waiters))),
         raw=raw,
-        closed=closure_of(raw.get("closed")),
-        checkpoint=checkpoint_of(raw.get("checkpoint")),
-        previous=previous_of(raw.get("previous")),
+        closed=parse_closure(raw.get("closed")),
+        checkpoint=parse_checkpoint(raw.get("checkpoint")),
+        previous=parse_previous_hold(raw.get("previous")),
     )
 
 
 def page_of(raw: Mapping[str, Any]) -> LockPage:
     """Parse the response to a lock listing."""
     return LockPage(
-        locks=tuple(lock_of(each) for each in _dicts(raw.get("locks"))),
+        locks=tuple(lock_of(each) for each in _filter_dicts(raw.get("locks"))),
         next=raw.get("next"),
         raw=raw,
     )
@@ -263,7 +263,7 @@ def cluster_of(raw: Mapping[str, Any]) -> ClusterInfo:
             state=str(each.get("state", "unknown")),
             match_index=each.get("match_index"),
         )
-        for each in _dicts(raw.get("nodes"))
+        for each in _filter_dicts(raw.get("nodes"))
     )
     return ClusterInfo(
         node=str(raw["node"]),
@@ -277,5 +277,5 @@ def cluster_of(raw: Mapping[str, Any]) -> ClusterInfo:
     )
 
 
-def _dicts(raw: object) -> list[dict[str, Any]]:
+def _filter_dicts(raw: object) -> list[dict[str, Any]]:
     return [each for each in raw if isinstance(each, dict)] if isinstance(raw, list) else []

@@ -123,7 +123,7 @@ def record_of(raw: Mapping[str, Any]) -> Record:
         revision=int(raw["revision"]),
         kind=str(raw["kind"]),
         cluster_time=int(raw["cluster_ms"]) / MS_PER_SECOND,
-        at=_at(raw["wall_ms"]),
+        at=_to_datetime(raw["wall_ms"]),
         token=int(raw["token"]),
         keys=tuple(str(each) for each in raw["keys"]),
         owner=raw.get("owner"),
@@ -148,14 +148,19 @@ def history_page_of(raw: Mapping[str, Any]) -> HistoryPage:
         first_revision=int(raw["first_revision"]),
         last_revision=int(raw["last_revision"]),
         raw=raw,
-        late_writes=late_writes_of(raw),
+        late_writes=parse_late_writes(raw),
     )
 
 
-def late_writes_of(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
+def parse_late_writes(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
     """Parse the reports of stale writes in a response, oldest first. Older nodes send none."""
     return tuple(
-        LateWrite(str(each["key"]), int(each["fence"]), int(each["highest"]), _at(each["wall_ms"]))
+        LateWrite(
+            str(each["key"]),
+            int(each["fence"]),
+            int(each["highest"]),
+            _to_datetime(each["wall_ms"]),
+        )
         for each in raw.get("late_writes") or ()
     )
 
@@ -177,7 +182,7 @@ def wall_ms(moment: datetime | float | None) -> int | None:
     return round(moment * MS_PER_SECOND)
 
 
-def _at(wall_ms: int) -> datetime:
+def _to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(int(wall_ms) / MS_PER_SECOND, UTC)
 
 

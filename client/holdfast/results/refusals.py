@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
 from holdfast.keys import named
-from holdfast.results.closed import closure_of, cycle_of
-from holdfast.results.locks import Holder, holders_of
+from holdfast.results.closed import parse_closure, parse_deadlock_cycle
+from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code
 
 CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE})
@@ -18,21 +18,21 @@ HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
 def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcquired | None:
     """Return the exception for a refused acquire, or None if `code` is a different kind of error."""
     if code in HELD_CODES:
-        holders = holders_of(body.get("holders"))
+        holders = parse_holders(body.get("holders"))
         return NotAcquired(
-            f"{named(keys)} was not acquired: {_obstacle(code, holders)}",
+            f"{named(keys)} was not acquired: {_describe_blocker(code, holders)}",
             keys=keys,
             code=code,
             holders=holders,
             queue_length=int(body.get("queue_length") or 0),
         )
     if code == Code.DEADLOCK:
-        cycle = cycle_of(body.get("cycle"))
-        told = f"{named(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
-        return Deadlock(told, keys=keys, cycle=cycle)
+        cycle = parse_deadlock_cycle(body.get("cycle"))
+        message = f"{named(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
+        return Deadlock(message, keys=keys, cycle=cycle)
     if code not in CLOSED_CODES:
         return None
-    closed = closure_of(body.get("closed"))
+    closed = parse_closure(body.get("closed"))
     if code == Code.IN_DOUBT:
         message = f"{named(keys)} is in doubt"
         if closed is not None:
@@ -51,7 +51,7 @@ def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcq
     )
 
 
-def _obstacle(code: str, holders: tuple[Holder, ...]) -> str:
+def _describe_blocker(code: str, holders: tuple[Holder, ...]) -> str:
     if code == Code.WAIT_TIMEOUT:
         return "it was not free before the wait ended"
     if not holders:

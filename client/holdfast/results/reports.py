@@ -36,11 +36,11 @@ def report_of(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> No
     """Parse a node's diagnostic report, adding the times of the request and the response."""
     node, leader = str(raw["node"]), raw["leader"]
     # A disconnected node still names the last leader that it knows, until there is another.
-    near = {node, *(peer["name"] for peer in raw["peers"] if peer["connected"])}
+    connected = {node, *(peer["name"] for peer in raw["peers"] if peer["connected"])}
     return NodeReport(
         node=node,
         version=str(raw["version"]),
-        leader=leader if leader in near else None,
+        leader=leader if leader in connected else None,
         ready=bool(raw["ready"]),
         clock=int(raw["clock_us"]) / 1e6,
         asked_at=asked_at,

@@ -32,7 +32,7 @@ class Chores:
         task = asyncio.get_running_loop().create_task(work, name=f"holdfast: {what}")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
-        task.add_done_callback(_look if awaited else _log_failure)
+        task.add_done_callback(_retrieve_exception if awaited else _log_failure)
         return task
 
     def call(self, callbacks: tuple[Callable[..., object], ...], *arguments: object) -> None:
@@ -59,7 +59,7 @@ async def _call(callback: Callable[..., object], *arguments: object) -> None:
         await outcome
 
 
-def _look(task: asyncio.Task[Any]) -> None:
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
     """Retrieve a task's exception, so that asyncio prints no traceback if its awaiting caller was cancelled."""
     if not task.cancelled():
         task.exception()

@@ -24,7 +24,7 @@ from holdfast import wire
 
 NAME_BYTES_MAX: Final = 28
 """The bytes of a context reserved for the generated name, such as `(thread 3)`."""
-NOTE_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
+CONTEXT_LABEL_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
 """The maximum size of the user's `context` label in bytes."""
 
 
@@ -61,6 +61,6 @@ class Contexts:
 
 def check_note(note: str | None) -> str | None:
     """Return the user's `context` label, or raise `ValueError` if it is too long."""
-    if note is not None and len(note.encode(errors="surrogatepass")) > NOTE_BYTES_MAX:
-        raise ValueError(f"context is too long; use at most {NOTE_BYTES_MAX} bytes")
+    if note is not None and len(note.encode(errors="surrogatepass")) > CONTEXT_LABEL_BYTES_MAX:
+        raise ValueError(f"context is too long; use at most {CONTEXT_LABEL_BYTES_MAX} bytes")
     return note

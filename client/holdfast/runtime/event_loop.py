@@ -62,7 +62,7 @@ class ClientLoop:
     def settle(self) -> None:
         """Bind the client to the running event loop, or raise `RuntimeError` if it is bound to another open loop."""
         if self._thread != get_ident() or not self._is_running():
-            self._arrive()
+            self._rebind_loop()
 
     def tell(self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the client's event loop from any thread. Do nothing if there is no open loop."""
@@ -82,7 +82,7 @@ class ClientLoop:
     def arrive(self) -> asyncio.Task[Any] | None:
         """Bind the client to the running event loop and return the current task."""
         if self._thread != get_ident() or not self._is_running():
-            self._arrive()
+            self._rebind_loop()
         return asyncio.current_task(self._loop)
 
     def task(self) -> asyncio.Task[Any] | None:
@@ -90,7 +90,7 @@ class ClientLoop:
         is_here = self._thread == get_ident() and self._is_running()
         return asyncio.current_task(self._loop if is_here else None)
 
-    def _arrive(self) -> None:
+    def _rebind_loop(self) -> None:
         loop, before = asyncio._get_running_loop(), self._loop
         if loop is None or loop is before:
             return  # no loop runs yet, or a simulation moved the loop to another thread
@@ -106,27 +106,27 @@ class ClientLoop:
                 if isinstance(transport, Steering):
                     transport.steer(self._requester.endpoints)
             self._sessions.resume()
-        self._listen_for_the_end()
+        self._register_shutdown_hook()
 
-    def _listen_for_the_end(self) -> None:
+    def _register_shutdown_hook(self) -> None:
         if sys.get_asyncgen_hooks().firstiter is None:
             return  # a simulated loop does not close generators
-        self._end = self._wait_for_the_end()
+        self._end = self._await_loop_shutdown()
         try:
             self._end.__anext__().send(None)  # starting the generator registers it
         except StopIteration:
             return
 
-    async def _wait_for_the_end(self) -> AsyncGenerator[None]:
+    async def _await_loop_shutdown(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:
             if not self._sessions.is_closed:
-                self._report_held()
+                self._warn_about_held_locks()
                 if self._make_transport is not None:
                     await self._requester.transport.aclose()
 
-    def _report_held(self) -> None:
+    def _warn_about_held_locks(self) -> None:
         held = self._holds.plain_grants()
         if held:
             log.warning(

@@ -24,7 +24,7 @@ _all: Final[weakref.WeakSet[Forkable]] = weakref.WeakSet()
 _kept: Final[list[object]] = []
 
 
-class Lineage:
+class ForkCounter:
     """A counter of the forks that led to the current process."""
 
     __slots__ = ("forks",)
@@ -34,7 +34,7 @@ class Lineage:
         """The number of forks since this module was imported. Comparing it detects a fork without the system call of `getpid`."""
 
 
-lineage: Final = Lineage()
+lineage: Final = ForkCounter()
 
 
 def on_fork(each: Forkable) -> None:

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LINE_MAX: Final = 10_000
+QUEUED_CALLS_MAX: Final = 10_000
 """The maximum number of calls queued for a thread pool, sized for a client that loses all its locks at once."""
 
 
-class DaemonThreads(Executor):
+class DaemonThreadPool(Executor):
     """An executor that starts up to `count_max` daemon threads on demand and never shuts down."""
 
     def __init__(self, name: str, count_max: int) -> None:
@@ -40,7 +40,7 @@ class DaemonThreads(Executor):
     def _forked(self) -> None:
         """Reset the pool to no threads and an empty queue, as a forked child needs."""
         # Use no mutexes: a signal handler may re-enter the pool at any point.
-        self._line: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
         self._idle: deque[None] = deque()  # an item for each thread that waits for work
         self._threads: list[threading.Thread] = []
 
@@ -52,23 +52,23 @@ class DaemonThreads(Executor):
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
-        if self._line.qsize() >= LINE_MAX:
+        if self._queue.qsize() >= QUEUED_CALLS_MAX:
             raise RuntimeError(
-                f"thread pool {self._name!r} is overloaded: {LINE_MAX} calls wait in its queue"
+                f"thread pool {self._name!r} is overloaded: {QUEUED_CALLS_MAX} calls wait in its queue"
             )
         try:
             self._idle.pop()
         except IndexError:
             self._start()
         done: Future[T] = Future()
-        self._line.put((done, lambda: work(*args, **kwargs)))
+        self._queue.put((done, lambda: work(*args, **kwargs)))
         return done
 
     def _start(self) -> None:
         if len(self._threads) >= self._count_max:
             return
         name = f"holdfast: {self._name} {len(self._threads) + 1}"
-        thread = threading.Thread(target=self._serve, name=name, daemon=True)
+        thread = threading.Thread(target=self._run_worker, name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError:  # the process is exiting; use the existing threads
@@ -77,10 +77,10 @@ class DaemonThreads(Executor):
         else:
             self._threads.append(thread)
 
-    def _serve(self) -> None:
-        line, idle = self._line, self._idle
+    def _run_worker(self) -> None:
+        pending, idle = self._queue, self._idle
         while True:
-            done, work = line.get()
+            done, work = pending.get()
             if done.set_running_or_notify_cancel():
                 try:
                     result = work()
@@ -93,7 +93,7 @@ class DaemonThreads(Executor):
             idle.append(None)
 
 
-NAMES: Final = DaemonThreads("names", 16)
+NAMES: Final = DaemonThreadPool("names", 16)
 """The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
-CALLBACKS: Final = DaemonThreads("callbacks", 32)
+CALLBACK_EXECUTOR: Final = DaemonThreadPool("callbacks", 32)
 """The thread pool for user callbacks such as `on_lost`, which may block indefinitely."""

@@ -35,7 +35,7 @@ def return_type(function: Callable[..., object], scope: dict[str, Any]) -> Any:
     return _resolve(annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope)
 
 
-def classes_in(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
+def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
     """Return the types that a result may contain, by name. Raise `TypeError` if the annotation requires an unsupported class."""
     classes, seen, pending = dict(BUILT_IN), set[Any](), [annotation]
     while pending:
@@ -74,7 +74,7 @@ def _register(kind: type, classes: dict[str, type], scope: dict[str, Any]) -> li
         _resolve(
             annotation,
             getattr(sys.modules.get(base.__module__), "__dict__", {}),
-            scope | _nested(base),
+            scope | _nested_classes(base),
         )
         for base in kind.__mro__
         for name, annotation in inspect.get_annotations(base).items()
@@ -82,7 +82,7 @@ def _register(kind: type, classes: dict[str, type], scope: dict[str, Any]) -> li
     ]
 
 
-def _nested(kind: type) -> dict[str, Any]:
+def _nested_classes(kind: type) -> dict[str, Any]:
     return {name: each for name, each in vars(kind).items() if isinstance(each, type)}
 
 

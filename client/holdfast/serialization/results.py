@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.serialization.annotations import classes_in
+from holdfast.serialization.annotations import collect_result_classes
 from holdfast.serialization.tagged import LITERALS, from_tagged, to_tagged
 
 _TAG: Final = "$holdfast"
@@ -37,7 +37,7 @@ class ResultCodec:
 
     def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
         """Create a codec for a return annotation, raising `TypeError` or `NameError` if its values cannot be restored."""
-        self._classes = classes_in(annotation, scope)
+        self._classes = collect_result_classes(annotation, scope)
         is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
         options = typing.get_args(annotation) if is_union else (annotation,)
         self._decoders = [decoder for each in options if (decoder := _decoder_for(each))]

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 from holdfast import wire
 from holdfast.extras import install_command
 from holdfast.stores import capabilities
-from holdfast.stores.store_address import Direct, StoreAddress, memory_file
+from holdfast.stores.store_address import DirectServerAddress, StoreAddress, memory_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from holdfast.stores.capabilities import Capabilities
 
 CLUSTER_SCHEMES: Final = ("http", "https")
-ASYNCHRONOUS: Final = ("aiosqlite", "asyncpg", "psycopg_async")
+ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async")
 """SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
 POSTGRES_DRIVERS: Final = ("psycopg", "psycopg2")
 
@@ -64,20 +64,20 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
     scheme = _scheme(url)
     if scheme in ("", *CLUSTER_SCHEMES):
         return None
-    url, floor = _taken_out(url, "fence_floor")
-    url, direct = _taken_out(url, "direct")
+    url, floor = _pop_query_parameter(url, "fence_floor")
+    url, direct = _pop_query_parameter(url, "direct")
     kind = scheme.partition("+")[0]
     if direct is not None and kind != "postgresql":
         raise ValueError(
             "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
         )
-    fence_floor = 0 if floor is None else _fence_floor(floor)
+    fence_floor = 0 if floor is None else _parse_fence_floor(floor)
     if kind == "memory":
-        return StoreAddress(url, shown_address(url), _memory(url), fence_floor)
+        return StoreAddress(url, mask_passwords(url), _memory_capabilities(url), fence_floor)
     if kind == "sqlite":
         url = sql_address(url)
-        shown = shown_address(url)
-        _need("sqlalchemy", "sql", shown)
+        shown = mask_passwords(url)
+        _require_package("sqlalchemy", "sql", shown)
         if not url.partition(":///")[2].partition("?")[0] or re.search(":memory:|mode=memory", url):
             raise ValueError(
                 "sqlite:// needs a file, such as sqlite:///locks.db; for locks in memory use memory://"
@@ -85,18 +85,20 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
         return StoreAddress(url, shown, capabilities.SQLITE, fence_floor)
     if kind == "postgresql":
         url = sql_address(url)
-        shown = shown_address(url)
-        _need("sqlalchemy", "postgres", shown)
+        shown = mask_passwords(url)
+        _require_package("sqlalchemy", "postgres", shown)
         driver = _scheme(url).partition("+")[2] or "psycopg"
         if driver not in POSTGRES_DRIVERS:
-            raise ValueError(f"{scheme}:// is not supported: write postgresql://{_rest(shown)}")
-        _need(driver, "postgres", shown)
-        url = f"postgresql+{driver}://{_rest(url)}"
-        where = None if direct is None else _direct(direct)
+            raise ValueError(
+                f"{scheme}:// is not supported: write postgresql://{_strip_scheme(shown)}"
+            )
+        _require_package(driver, "postgres", shown)
+        url = f"postgresql+{driver}://{_strip_scheme(url)}"
+        where = None if direct is None else _parse_direct_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where)
     if kind in ("redis", "rediss", "unix"):
-        shown = shown_address(url)
-        _need("redis", "redis", shown)
+        shown = mask_passwords(url)
+        _require_package("redis", "redis", shown)
         return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
     raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
 
@@ -110,13 +112,13 @@ def sql_address(url: str) -> str:
     url = _with_full_scheme(url)
     scheme = _scheme(url)
     kind, _, driver = scheme.partition("+")
-    if driver in ASYNCHRONOUS:
+    if driver in ASYNCIO_DRIVERS:
         raise ValueError(
             f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: write "
-            f"{kind}://{_rest(shown_address(url))}"
+            f"{kind}://{_strip_scheme(mask_passwords(url))}"
         )
     if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
-        url = f"postgresql+psycopg://{_rest(url)}"  # SQLAlchemy's default driver varies
+        url = f"postgresql+psycopg://{_strip_scheme(url)}"  # SQLAlchemy's default driver varies
     if kind != "sqlite":
         return _CREDENTIALS.sub(lambda found: f"{found[1]}:{found[2].replace('@', '%40')}@", url)
     before, slashes, path = url.partition(":///")
@@ -128,7 +130,7 @@ def sql_address(url: str) -> str:
     return before + slashes + prefix + name + question + query
 
 
-def shown_address(url: str) -> str:
+def mask_passwords(url: str) -> str:
     """Return an address with its passwords masked."""
     return _PASSWORD_IN_QUERY.sub(r"\1=***", _PASSWORD.sub(r"\1:***@", url))
 
@@ -166,7 +168,7 @@ def capabilities_of(endpoints: str | Sequence[str]) -> Capabilities:
     return capabilities.CLUSTER if address is None else address.capabilities
 
 
-def _memory(url: str) -> Capabilities:
+def _memory_capabilities(url: str) -> Capabilities:
     return capabilities.MEMORY if memory_file(url) is None else capabilities.MEMORY_WITH_FILE
 
 
@@ -178,14 +180,14 @@ def _scheme(address: str) -> str:
 
 def _with_full_scheme(url: str) -> str:
     """Rewrite the common `postgres://` scheme to `postgresql://`, which SQLAlchemy requires."""
-    return f"postgresql://{_rest(url)}" if _scheme(url) == "postgres" else url
+    return f"postgresql://{_strip_scheme(url)}" if _scheme(url) == "postgres" else url
 
 
-def _rest(url: str) -> str:
+def _strip_scheme(url: str) -> str:
     return url.partition("://")[2]
 
 
-def _taken_out(url: str, name: str) -> tuple[str, str | None]:
+def _pop_query_parameter(url: str, name: str) -> tuple[str, str | None]:
     """Remove a query parameter from a URL, and return the new URL and the parameter's value or None."""
     before, _, query = url.partition("?")
     parts = query.split("&") if query else []
@@ -198,7 +200,7 @@ def _taken_out(url: str, name: str) -> tuple[str, str | None]:
     return before + (f"?{left}" if left else ""), unquote(mine[0].partition("=")[2])
 
 
-def _fence_floor(text: str) -> int:
+def _parse_fence_floor(text: str) -> int:
     if not (text.isascii() and text.isdecimal() and int(text) < wire.INTEGER_MAX):
         raise ValueError(
             f"fence_floor= must be a whole number (the highest fencing token seen so far), not {text!r}"
@@ -206,17 +208,17 @@ def _fence_floor(text: str) -> int:
     return int(text)
 
 
-def _direct(text: str) -> Direct:
+def _parse_direct_address(text: str) -> DirectServerAddress:
     found = _DIRECT.fullmatch(text)
     if found is None:
         raise ValueError(
             f"direct= must be host, host:port or host:port/database of the server behind the pooler, not {text!r}"
         )
     port = None if found["port"] is None else int(found["port"])
-    return Direct(found["host"].strip("[]"), port, found["database"])
+    return DirectServerAddress(found["host"].strip("[]"), port, found["database"])
 
 
-def _need(module: str, extra: str, shown: str) -> None:
+def _require_package(module: str, extra: str, shown: str) -> None:
     if importlib.util.find_spec(module) is None:
         raise ModuleNotFoundError(
             f"{shown} needs the package {module}, which is not installed: {install_command(extra)}",

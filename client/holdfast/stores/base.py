@@ -30,7 +30,7 @@ REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
 RELEASES_REMEMBERED: Final = 1_000
 """The number of released tokens kept per session to answer retried releases, which arrive within seconds."""
-PREVIOUS_REMEMBERED: Final = 200_000
+PREVIOUS_HOLDS_RETAINED: Final = 200_000
 """The number of keys whose previous hold is retained. Evicted holds are at or below `previous_horizon`."""
 ENDED_SESSION_SECONDS: Final = 3600
 """How long the id of an ended session is retained, so that it cannot be reopened."""
@@ -85,11 +85,13 @@ def request_conflict(detail: str) -> Refusal:
     return Refusal(Code.CONFLICT, detail, field="request_id")
 
 
-SETTLED: Final = "the request id was already settled (acknowledged); use a higher one"
-OTHER_BODY: Final = "the request id was already used for a different request"
+REQUEST_ID_SETTLED_MESSAGE: Final = (
+    "the request id was already settled (acknowledged); use a higher one"
+)
+REQUEST_ID_REUSED_MESSAGE: Final = "the request id was already used for a different request"
 
 
-def waited_in_vain(detail: str = "the wait timed out") -> Refusal:
+def wait_timed_out(detail: str = "the wait timed out") -> Refusal:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refusal(Code.WAIT_TIMEOUT, detail)
 
@@ -229,7 +231,7 @@ class Store(Protocol):
         """Close a session, idempotently, and return the tokens that were released."""
         ...
 
-    async def acquire(self, ask: Ask) -> Granted:
+    async def acquire(self, request: Ask) -> Granted:
         """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
         ...
 

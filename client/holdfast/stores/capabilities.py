@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 
-class Ordered(Enum):
+class GuaranteeLevel(Enum):
     """An enum of guarantee levels, declared from weakest to strongest."""
 
     @property
@@ -25,7 +25,7 @@ class Ordered(Enum):
         return list(type(self)).index(self)
 
 
-class Fencing(Ordered):
+class Fencing(GuaranteeLevel):
     """The degree to which a store's fencing tokens are guaranteed to increase."""
 
     NONE = "none"
@@ -34,7 +34,7 @@ class Fencing(Ordered):
     GLOBAL = "global"  # for ever, over all keys
 
 
-class Durability(Ordered):
+class Durability(GuaranteeLevel):
     """The failures that an acknowledged lock survives."""
 
     PROCESS = "process"  # ends with the process that keeps it
@@ -43,7 +43,7 @@ class Durability(Ordered):
     MAJORITY = "majority"  # the loss of any minority of machines with their disks
 
 
-class Failover(Ordered):
+class Failover(GuaranteeLevel):
     """The fate of acknowledged locks when another server takes over."""
 
     MAY_LOSE = "may_lose"  # the new primary may lack the last grants, allowing two holders
@@ -51,35 +51,35 @@ class Failover(Ordered):
     KEEPS = "keeps"  # nothing acknowledged is lost
 
 
-class Fairness(Ordered):
+class Fairness(GuaranteeLevel):
     """The order in which waiters get a released lock."""
 
     NONE = "none"  # the first request after a release
     QUEUE = "queue"  # in the order of the requests
 
 
-class LeaseClock(Ordered):
+class LeaseClock(GuaranteeLevel):
     """The kind of clock that expires leases."""
 
     WALL = "wall"  # of the server: setting it forward ends leases early, setting it back lengthens them
     STEADY = "steady"  # unaffected by wall clock changes
 
 
-class SeveralKeys(Ordered):
+class SeveralKeys(GuaranteeLevel):
     """Whether a store can lock several keys atomically."""
 
     NO = "no"
     ALL_OR_NONE = "all_or_none"
 
 
-class Waiting(Ordered):
+class Waiting(GuaranteeLevel):
     """The way in which a waiter learns that a lock has become available."""
 
     POLLING = "polling"  # at growing intervals
     PUSHED = "pushed"  # a message wakes it
 
 
-class Calls(Ordered):
+class Calls(GuaranteeLevel):
     """The set of operations that a store supports."""
 
     LOCKS = "locks"  # exclusive locks only
@@ -115,7 +115,7 @@ class Capabilities:
     calls: Calls
     notes: Mapping[str, str] = field(default_factory=dict, compare=False)
 
-    def values(self) -> dict[str, Ordered]:
+    def values(self) -> dict[str, GuaranteeLevel]:
         """Return the guarantee level of each capability, by name."""
         return {name: getattr(self, name) for name in NAMES}
 
@@ -125,7 +125,7 @@ NAMES: Final = tuple(
 )
 """The capability names that `require` accepts."""
 
-_KINDS: Final[dict[str, type[Ordered]]] = {
+_KINDS: Final[dict[str, type[GuaranteeLevel]]] = {
     "fencing": Fencing,
     "durability": Durability,
     "failover": Failover,
@@ -266,13 +266,13 @@ ALL: Final = (MEMORY, MEMORY_WITH_FILE, SQLITE, POSTGRESQL, REDIS, CLUSTER)
 """The guarantees of every store that `connect` accepts, from in-process to cluster."""
 
 
-def parse_requirements(require: str | Sequence[str]) -> dict[str, Ordered]:
+def parse_requirements(require: str | Sequence[str]) -> dict[str, GuaranteeLevel]:
     """Parse requirements such as `"fencing=global, clock=steady"` into the minimum level of each capability.
 
     Raises `ValueError` for a capability or a value that does not exist.
     """
     parts = require.split(",") if isinstance(require, str) else list(require)
-    wanted: dict[str, Ordered] = {}
+    wanted: dict[str, GuaranteeLevel] = {}
     for part in filter(None, (each.strip() for each in parts)):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         kind = _KINDS.get(name)
@@ -295,14 +295,16 @@ def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
         if has[name].strength < least.strength:
             note = capabilities.notes.get(name)
             because = f" {note}" if note else ""
-            met_by = ", ".join(each.store for each in meeting(name, least)) or "no store"
+            met_by = (
+                ", ".join(each.store for each in find_stores_meeting(name, least)) or "no store"
+            )
             raise Unsuitable(
                 f"{name}={least.value} is required, and {capabilities.store} gives only {name}={has[name].value}."
                 f"{because} It is given by: {met_by}."
             )
 
 
-def meeting(name: str, least: Ordered) -> tuple[Capabilities, ...]:
+def find_stores_meeting(name: str, least: GuaranteeLevel) -> tuple[Capabilities, ...]:
     """Return the stores whose capability `name` is at least at level `least`."""
     return tuple(each for each in ALL if each.values()[name].strength >= least.strength)
 

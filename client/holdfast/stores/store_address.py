@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Direct:
+class DirectServerAddress:
     """The address of the PostgreSQL server behind a pooler. Fields that are None default to those of the main address."""
 
     host: str
@@ -31,7 +31,7 @@ class StoreAddress:
     shown: str
     capabilities: Capabilities
     fence_floor: int = 0
-    direct: Direct | None = None
+    direct: DirectServerAddress | None = None
 
 
 def memory_file(url: str) -> Path | None:

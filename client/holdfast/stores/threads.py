@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LINE_MAX: Final = 1_000
+QUEUED_CALLS_MAX: Final = 1_000
 """The maximum number of queued store calls, which matches the connection limit of the HTTP transport."""
 
 
-class Threads:
+class StoreThreadPool:
     """A bounded pool of lazily started threads whose results are awaited on an event loop."""
 
     def __init__(self, name: str, count: int, at_end: Callable[[], object]) -> None:
@@ -33,8 +33,8 @@ class Threads:
         self._at_end = at_end
         self._running = 0
         self._counting = threading.Lock()
-        self._line: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]
-        self._line = queue.Queue(LINE_MAX)
+        self._queue: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]
+        self._queue = queue.Queue(QUEUED_CALLS_MAX)
         self._started = 0
         self._is_closed = False
 
@@ -51,12 +51,14 @@ class Threads:
             with self._counting:
                 self._running += 1
             name = f"holdfast: {self._name} {self._started}"
-            threading.Thread(target=self._serve, name=name, daemon=True).start()
+            threading.Thread(target=self._run_worker, name=name, daemon=True).start()
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         try:
-            self._line.put_nowait((work, done))
+            self._queue.put_nowait((work, done))
         except queue.Full:
-            raise overloaded(f"{LINE_MAX} calls of this client are waiting for the store") from None
+            raise overloaded(
+                f"{QUEUED_CALLS_MAX} calls of this client are waiting for the store"
+            ) from None
         return done
 
     def close(self) -> None:
@@ -67,12 +69,12 @@ class Threads:
                 self._at_end()
             for _ in range(self._started):
                 try:
-                    self._line.put_nowait(None)
+                    self._queue.put_nowait(None)
                 except queue.Full:  # the threads are hung and will die with the process
                     return
 
-    def _serve(self) -> None:
-        _work_off(self._line)
+    def _run_worker(self) -> None:
+        _process_queue(self._queue)
         with self._counting:
             self._running -= 1
             is_last = self._running == 0
@@ -80,8 +82,10 @@ class Threads:
             self._at_end()
 
 
-def _work_off(line: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]) -> None:
-    while (item := line.get()) is not None:
+def _process_queue(
+    pending: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None],
+) -> None:
+    while (item := pending.get()) is not None:
         work, done = item
         if done.cancelled():
             continue
@@ -90,14 +94,14 @@ def _work_off(line: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | 
         except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
             result, error = None, caught
         try:
-            done.get_loop().call_soon_threadsafe(_tell, done, result, error)
+            done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
         except RuntimeError:
             continue  # the loop is closed: no caller waits
         finally:
             del item, work, done, result, error
 
 
-def _tell(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+def _resolve_future(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     if done.cancelled():
         return
     if error is None:

@@ -24,14 +24,14 @@ POLL_FIRST_SECONDS: Final = 0.02
 """The delay before a waiter's first poll, which is short because many locks are held briefly."""
 POLL_MAX_SECONDS: Final = 0.5
 """The longest polling interval of a waiter that gets no notifications."""
-POLL_NEXT_SECONDS: Final = 0.05
+POLL_PER_POSITION_SECONDS: Final = 0.05
 """The polling interval per queue position, which bounds the hand-over delay without notifications.
 
 The second waiter polls half as often as the first, and so on, so 100 waiters poll 200 times a second rather than 2,000.
 """
-POLL_PUSHED_SECONDS: Final = 5.0
+POLL_FALLBACK_SECONDS: Final = 5.0
 """The polling interval of a waiter that gets notifications, as a fallback for lost ones."""
-AFTER_SECONDS: Final = 0.002
+EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
 
 
@@ -50,7 +50,7 @@ class Queued:
 
 
 @dataclass(slots=True)
-class Wakes:
+class WaiterWakeups:
     """The wake-up events of one client's waiters, by waiter number for notifications and by request id for retries."""
 
     by_number: dict[int, asyncio.Event] = field(default_factory=dict)
@@ -68,24 +68,24 @@ class Wakes:
             event.set()
 
 
-async def decided(
-    ask: Ask,
-    look: Callable[[bool], Awaitable[Granted | Queued]],
+async def wait_for_grant(
+    request: Ask,
+    poll: Callable[[bool], Awaitable[Granted | Queued]],
     *,
-    wakes: Wakes,
+    wakes: WaiterWakeups,
     ready: Callable[[], Awaitable[bool]],
     clock: Clock,
     draw: Callable[[], float],
 ) -> Granted:
     """Poll a store until an acquire is granted, sleeping between polls until notified or due.
 
-    `look(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. `ready` returns
-    whether notifications are available. Errors of `look` propagate, and `Refusal` is raised if a retry takes over the wait.
+    `poll(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. `ready` returns
+    whether notifications are available. Errors of `poll` propagate, and `Refusal` is raised if a retry takes over the wait.
     """
-    outcome = await look(True)
+    outcome = await poll(True)
     if isinstance(outcome, Granted):
         return outcome
-    name = (ask.session, ask.request_id)
+    name = (request.session, request.request_id)
     older = wakes.by_request.get(name)
     event = wakes.by_request[name] = wakes.by_number[outcome.number] = asyncio.Event()
     if older is not None:
@@ -97,17 +97,19 @@ async def decided(
         pause = POLL_FIRST_SECONDS
         while True:
             if outcome.before is not None:
-                pause = min(pause, POLL_NEXT_SECONDS * (outcome.before + 1))
-            longest = POLL_PUSHED_SECONDS if is_pushed else pause
-            due = min(longest * (0.5 + draw() / 2), outcome.wait_left_ms / 1000 + AFTER_SECONDS)
+                pause = min(pause, POLL_PER_POSITION_SECONDS * (outcome.before + 1))
+            longest = POLL_FALLBACK_SECONDS if is_pushed else pause
+            due = min(
+                longest * (0.5 + draw() / 2), outcome.wait_left_ms / 1000 + EXPIRY_MARGIN_SECONDS
+            )
             if outcome.blocked_ms is not None:
-                due = min(due, outcome.blocked_ms / 1000 + AFTER_SECONDS)
+                due = min(due, outcome.blocked_ms / 1000 + EXPIRY_MARGIN_SECONDS)
             await event_or_time(event, clock, clock.now() + due)
             event.clear()
             pause = min(pause * 2, POLL_MAX_SECONDS)
             if wakes.by_request.get(name) is not event:
                 raise superseded()
-            outcome = await look(False)
+            outcome = await poll(False)
             if isinstance(outcome, Granted):
                 return outcome
     finally:

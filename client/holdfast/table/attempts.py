@@ -11,7 +11,7 @@ from holdfast.table.closed_views import closed_view
 from holdfast.table.operations import Attempt, Terms
 from holdfast.table.outcomes import Refused
 from holdfast.table.records import Closure, Hold
-from holdfast.table.refusals import closed, payload_mismatch, too_many
+from holdfast.table.refusals import closed, limit_reached, payload_mismatch
 from holdfast.table.state import State
 
 
@@ -36,7 +36,7 @@ def check_closure(state: State, closure: Closure, terms: Terms) -> Refused | Non
     return closed(closed_view(state, closure))
 
 
-def check_running(state: State, attempt: Attempt) -> Refused | None:
+def check_running_digest(state: State, attempt: Attempt) -> Refused | None:
     """Refuse an attempt whose key is held by an attempt with a different digest."""
     hold = state.standing.get(attempt.key)
     running = hold.terms.attempt if type(hold) is Hold else None
@@ -47,16 +47,18 @@ def check_running(state: State, attempt: Attempt) -> Refused | None:
 
 def check_reservation(state: State, attempt: Attempt) -> Refused | None:
     """Refuse a grantable attempt whose result might not fit. A key in doubt already has its record."""
-    return check_room(state, int(attempt.key not in state.closures), wire.RESULT_BYTES_MAX)
+    return check_result_capacity(
+        state, int(attempt.key not in state.closures), wire.RESULT_BYTES_MAX
+    )
 
 
-def check_room(state: State, records: int, size: int) -> Refused | None:
+def check_result_capacity(state: State, records: int, size: int) -> Refused | None:
     """Refuse to add `records` done records and `size` bytes of results beyond the limits."""
     limits, tally = state.limits, state.tally
     attempts = tally.attempts_held + tally.attempts_in_doubt
     if tally.closed["done"] + attempts + records > limits.done_max:
-        return too_many("done_max", limits.done_max, "keys remembered as done")
+        return limit_reached("done_max", limits.done_max, "keys remembered as done")
     reserved = tally.attempts_held * wire.RESULT_BYTES_MAX
     if tally.done_bytes + reserved + size > limits.done_bytes_max:
-        return too_many("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
+        return limit_reached("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
     return None

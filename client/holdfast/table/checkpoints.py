@@ -7,7 +7,7 @@ to new ones, so a program whose blocks often raise cannot exhaust the checkpoint
 from __future__ import annotations
 
 from holdfast.table.outcomes import Note, Refused
-from holdfast.table.refusals import too_many
+from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 
 
@@ -28,9 +28,11 @@ def store_checkpoint(state: State, keys: tuple[str, ...], note: Note) -> Refused
             excess_count -= 1
             excess_bytes -= _size_of(stored[key])
     if excess_count > 0:
-        return too_many("checkpoints_max", limits.checkpoints_max, "keys with a checkpoint")
+        return limit_reached("checkpoints_max", limits.checkpoints_max, "keys with a checkpoint")
     if excess_bytes > 0:
-        return too_many("checkpoint_bytes_max", limits.checkpoint_bytes_max, "bytes of checkpoints")
+        return limit_reached(
+            "checkpoint_bytes_max", limits.checkpoint_bytes_max, "bytes of checkpoints"
+        )
     for key in dropped:
         drop_checkpoint(state, key)
     for key in keys:

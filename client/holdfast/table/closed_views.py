@@ -17,7 +17,7 @@ def closed_view(state: State, closure: Closure) -> ClosedView:
     )
 
 
-def unclean_view(state: State, key: str) -> ClosedView:
+def view_of_unclean_key(state: State, key: str) -> ClosedView:
     """Return the in-doubt view with which a `require_clean` request is refused.
 
     The key is not actually closed. The caller has checked that its last hold ended uncleanly.

@@ -33,7 +33,7 @@ from holdfast.table.operations import (
     Origin,
     Terms,
 )
-from holdfast.table.packing import Unreadable, pack, unpack
+from holdfast.table.packing import MalformedData, pack, unpack
 
 EMPTY_ENTRY: Final = Entry(term=0, elapsed_ms=0, operations=())
 
@@ -56,16 +56,16 @@ class _Entry(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_whole: Final = msgspec.msgpack.Decoder(_Entry[Operation]).decode
+_decode_valid_entry: Final = msgspec.msgpack.Decoder(_Entry[Operation]).decode
 _decode_operation: Final[Callable[[Encoded | bytes], Operation]] = msgspec.msgpack.Decoder(
     Operation
 ).decode
 
 
-_origin: Final[Callable[[tuple[str, int, int]], Origin]] = partial(tuple.__new__, Origin)
+_make_origin: Final[Callable[[tuple[str, int, int]], Origin]] = partial(tuple.__new__, Origin)
 """An `Origin` constructor that avoids a Python-level call, since every node builds one per operation."""
 
-_UNREADABLE: Final = (ValueError, RecursionError)
+_DECODE_ERRORS: Final = (ValueError, RecursionError)
 """The exceptions that msgspec raises for invalid input, including invalid UTF-8."""
 
 
@@ -76,7 +76,7 @@ def encode_operation(operation: Operation) -> Encoded:
     """Encode an operation as msgpack, omitting default lock terms."""
     fields: Operation | tuple[Any, ...] = operation
     if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
-        fields = (_ACQUIRE, *values[:-1])
+        fields = (_ACQUIRE_TAG, *values[:-1])
         if (terms := operation.terms) is not PLAIN and terms != PLAIN:
             fields += (encode_terms(terms),)
     try:
@@ -85,7 +85,7 @@ def encode_operation(operation: Operation) -> Encoded:
         return Encoded(pack(msgspec.to_builtins(fields)))
 
 
-_ACQUIRE: Final = Acquire.__struct_config__.tag
+_ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
 _LEVEL_1_TERMS_FIELDS: Final = 5
 
 
@@ -93,30 +93,30 @@ def decode_operation(encoded: Encoded | bytes) -> Operation:
     """Decode an operation, returning `Malformed` for invalid bytes."""
     try:
         return _decode_operation(encoded)
-    except _UNREADABLE:
-        return _from_any(encoded)
+    except _DECODE_ERRORS:
+        return _decode_leniently(encoded)
 
 
 def readable(encoded: Encoded) -> Encoded:
     """Return an encoded operation that every replica can decode, replacing invalid bytes with `Malformed`."""
     try:
         _decode_operation(encoded)
-    except _UNREADABLE:
-        return encode_operation(_from_any(encoded))
+    except _DECODE_ERRORS:
+        return encode_operation(_decode_leniently(encoded))
     return encoded
 
 
-def _from_any(encoded: Encoded | bytes) -> Operation:
+def _decode_leniently(encoded: Encoded | bytes) -> Operation:
     try:
         return _from_primitives(unpack(bytes(encoded)))
-    except Unreadable as error:
+    except MalformedData as error:
         return Malformed(str(error)[:REASON_CHARS_MAX])
 
 
 def _from_primitives(raw: Any) -> Operation:
     try:
         operation: Operation = msgspec.convert(raw, Operation)
-    except _UNREADABLE as error:
+    except _DECODE_ERRORS as error:
         return Malformed(str(error)[:REASON_CHARS_MAX])
     return operation
 
@@ -133,11 +133,11 @@ def encode_terms(terms: Terms) -> list[Any]:
 
 
 def decode_terms(raw: object) -> Terms:
-    """Convert decoded msgpack primitives to `Terms`, or raise `Unreadable`."""
+    """Convert decoded msgpack primitives to `Terms`, or raise `MalformedData`."""
     try:
         terms = PLAIN if raw is None else msgspec.convert(raw, Terms)
-    except _UNREADABLE as error:
-        raise Unreadable(f"terms: {error}") from error
+    except _DECODE_ERRORS as error:
+        raise MalformedData(f"terms: {error}") from error
     return PLAIN if terms == PLAIN else terms
 
 
@@ -169,26 +169,26 @@ def encode_batch(
 def decode_entry(data: bytes) -> Entry:
     """Decode a log entry, returning an empty entry for invalid bytes."""
     try:
-        whole = _decode_whole(data)
-    except _UNREADABLE:
-        return _piece_by_piece(data)
+        whole = _decode_valid_entry(data)
+    except _DECODE_ERRORS:
+        return _decode_operations_separately(data)
     operations = tuple(
         [
-            (_origin((node, boot, sequence)), operation)
+            (_make_origin((node, boot, sequence)), operation)
             for node, boot, sequence, operation in whole.operations
         ]
     )
     return Entry(whole.term, whole.elapsed_ms, operations, whole.wall_ms, whole.level)
 
 
-def _piece_by_piece(data: bytes) -> Entry:
+def _decode_operations_separately(data: bytes) -> Entry:
     """Decode the operations of an entry separately, so that one malformed operation does not discard the rest.
 
     An invalid origin discards the whole entry: its outcome could not be delivered, and the sequence would have a gap.
     """
     try:
         pieces = msgspec.convert(unpack(data), _Entry[Any])
-    except _UNREADABLE:
+    except _DECODE_ERRORS:
         return EMPTY_ENTRY
     operations = tuple(
         [

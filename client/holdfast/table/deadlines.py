@@ -18,16 +18,16 @@ WAIT: Final = 1
 CLOSURE: Final = 2
 
 
-LOOKED_AT_PER_ENTRY: Final = 256
+SWEEP_ITEMS_PER_ENTRY: Final = 256
 """Stale heap items examined per log entry (about 0.1 ms). An entry creates at most 64 sessions and waiters."""
 
 Item = tuple[int, int, str | int]
 
 
-class Deadlines:
+class DeadlineHeap:
     """A heap of the expiry times of sessions, waiters and closed keys."""
 
-    __slots__ = ("_closures", "_found", "_sessions", "_waiters", "heap")
+    __slots__ = ("_closures", "_lookup_by_kind", "_sessions", "_waiters", "heap")
 
     def __init__(
         self,
@@ -38,8 +38,12 @@ class Deadlines:
         self._sessions = sessions
         self._waiters = waiters
         self._closures = closures
-        self._found: tuple[Callable[[Any], Session | Waiter | Closure | None], ...]
-        self._found = (sessions.get, waiters.get, closures.get)  # by SESSION, WAIT, CLOSURE
+        self._lookup_by_kind: tuple[Callable[[Any], Session | Waiter | Closure | None], ...]
+        self._lookup_by_kind = (
+            sessions.get,
+            waiters.get,
+            closures.get,
+        )  # by SESSION, WAIT, CLOSURE
         self.heap: SweptHeap[Item] = SweptHeap()
 
     def add_session(self, session: Session) -> None:
@@ -67,7 +71,7 @@ class Deadlines:
             return None  # the common case, checked once per entry
         while (first := heap.first()) is not None and first[0] <= now_ms:
             scheduled_ms, kind, name = heap.pop()
-            record = self._found[kind](name)
+            record = self._lookup_by_kind[kind](name)
             if record is None or record.scheduled_ms != scheduled_ms:
                 continue
             if record.deadline_ms is not None and record.deadline_ms > scheduled_ms:
@@ -83,11 +87,11 @@ class Deadlines:
         if len(heap.items) <= LEFT_OVERS_SLACK and not heap.aside:  # too small to need sweeping
             return
         if not heap.is_swept(len(self._sessions) + len(self._waiters) + len(self._closures)):
-            heap.sweep(self._living, LOOKED_AT_PER_ENTRY)
+            heap.sweep(self._filter_current, SWEEP_ITEMS_PER_ENTRY)
 
-    def _living(self, items: list[Item]) -> list[Item]:
+    def _filter_current(self, items: list[Item]) -> list[Item]:
         """Return the heap items that still match the scheduled time of their record."""
-        found = self._found
+        found = self._lookup_by_kind
         return [
             item
             for item in items

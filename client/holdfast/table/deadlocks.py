@@ -28,12 +28,12 @@ from holdfast.table.records import Hold, Phase, Session, Waiter
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
-_NOWHERE = Origin("", 0, 0)
-NOBODY: Final = 2**63
+_DUMMY_ORIGIN = Origin("", 0, 0)
+NO_WAITER: Final = 2**63
 """A waiter number greater than any real one, meaning that no such waiter is queued."""
 
 
-def find_circle(
+def find_deadlock_cycle(
     state: State, session: Session, operation: Acquire, owner: str | None
 ) -> tuple[Blocked, ...]:
     """Return the deadlock cycle that queueing this request would create, or an empty tuple.
@@ -46,7 +46,7 @@ def find_circle(
     if context is None or not session.tasks or context not in session.tasks:
         return ()  # a task that holds nothing blocks no request
     target = (session.id, context)
-    asked = Waiter(
+    candidate = Waiter(
         state.next_waiter,
         session.id,
         operation.keys,
@@ -54,63 +54,65 @@ def find_circle(
         operation.terms,
         context,
         None,
-        _NOWHERE,
+        _DUMMY_ORIGIN,
         0,
         0,
     )
-    stack: list[tuple[Waiter, tuple[Blocked, ...]]] = [(asked, ())]
-    search = _Search(state)
-    found = _follow(state, search, stack, target)
+    stack: list[tuple[Waiter, tuple[Blocked, ...]]] = [(candidate, ())]
+    search = _DeadlockSearch(state)
+    found = _search_for_cycle(state, search, stack, target)
     state.effort += search.steps
     return found
 
 
-def _follow(
+def _search_for_cycle(
     state: State,
-    search: _Search,
+    search: _DeadlockSearch,
     stack: list[tuple[Waiter, tuple[Blocked, ...]]],
     target: tuple[str, str],
 ) -> tuple[Blocked, ...]:
     while stack and search.steps < DEADLOCK_STEPS_MAX:
         waiter, path = stack.pop()
-        for key, hold in search.holds_before(waiter):
+        for key, hold in search.visit_blocking_holds(waiter):
             if hold.context is None:
                 continue
             step = Blocked(waiter.session, waiter.context, waiter.owner, key, hold.token)
             task = (hold.session, hold.context)
             if task == target:
                 return (*path, step)
-            stack += [(each, (*path, step)) for each in search.waits_of(task)]
+            stack += [(each, (*path, step)) for each in search.visit_task_waiters(task)]
         if state.tally.waiters_of_several:
-            for key, ahead in search.wide_waiters_before(waiter):
+            for key, ahead in search.visit_multi_key_waiters_ahead(waiter):
                 step = Blocked(waiter.session, waiter.context, waiter.owner, key, None)
                 stack.append((ahead, (*path, step)))
     return ()
 
 
-class _Search:
+class _DeadlockSearch:
     """The visited sets of one deadlock search.
 
     Each task, hold and queue is visited once, which keeps the search linear in long queues.
     """
 
-    __slots__ = ("held", "lines", "state", "steps", "tasks", "wide")
+    __slots__ = ("held", "multi_key_waiters", "state", "steps", "summaries", "tasks")
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.steps = 0
         self.tasks: set[tuple[str, str]] = set()
         self.held: set[str] = set()
-        self.wide: set[int] = set()
-        self.lines: dict[str, _Line] = {}
+        self.multi_key_waiters: set[int] = set()
+        self.summaries: dict[str, _QueueSummary] = {}
 
-    def holds_before(self, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
+    def visit_blocking_holds(self, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
         """Yield the holds that block `waiter`, skipping keys that the search has already visited."""
         for key in waiter.keys:
             if key in self.held:
                 continue
-            stands = self.state.standing.get(key)
-            if type(stands) is Phase and not self._waits_for_all(waiter, key, stands):
+            occupant = self.state.standing.get(key)
+            if type(occupant) is Phase and not self._is_blocked_by_all_readers(
+                waiter, key, occupant
+            ):
                 continue
             self.held.add(key)
             for hold in holds_on(self.state, key):
@@ -119,12 +121,15 @@ class _Search:
                     return
                 yield key, hold
 
-    def _waits_for_all(self, waiter: Waiter, key: str, phase: Phase) -> bool:
+    def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: Phase) -> bool:
         if phase.limit is not None:
             return phase.limit == 1
-        return _is_alone(waiter.terms) or self._line(key).first_alone < waiter.number
+        return (
+            _is_exclusive(waiter.terms)
+            or self._summarize_queue(key).first_exclusive < waiter.number
+        )
 
-    def waits_of(self, task: tuple[str, str]) -> list[Waiter]:
+    def visit_task_waiters(self, task: tuple[str, str]) -> list[Waiter]:
         """Return the queued requests of a task, or an empty list if the task was already visited."""
         if task in self.tasks:
             return []
@@ -134,60 +139,60 @@ class _Search:
         self.steps += len(waiters)
         return [waiter for waiter in waiters.values() if waiter.context == context]
 
-    def wide_waiters_before(self, waiter: Waiter) -> Iterator[tuple[str, Waiter]]:
+    def visit_multi_key_waiters_ahead(self, waiter: Waiter) -> Iterator[tuple[str, Waiter]]:
         """Yield the unvisited multi-key waiters that are queued ahead of `waiter`."""
         for key in waiter.keys:
-            line = self._line(key)
-            while line.wide and line.wide[0].number < waiter.number:
-                ahead = line.wide.popleft()
+            summary = self._summarize_queue(key)
+            while summary.multi_key_waiters and summary.multi_key_waiters[0].number < waiter.number:
+                ahead = summary.multi_key_waiters.popleft()
                 self.steps += 1
-                if ahead.number not in self.wide:
-                    self.wide.add(ahead.number)
+                if ahead.number not in self.multi_key_waiters:
+                    self.multi_key_waiters.add(ahead.number)
                     yield key, ahead
 
-    def _line(self, key: str) -> _Line:
-        line = self.lines.get(key)
-        if line is None:
+    def _summarize_queue(self, key: str) -> _QueueSummary:
+        summary = self.summaries.get(key)
+        if summary is None:
             queue = list(self.state.queues.get(key, OrderedDict()).values())
-            first = next((each.number for each in queue if _is_alone(each.terms)), NOBODY)
-            wide = deque([each for each in queue if len(each.keys) > 1])
-            line = self.lines[key] = _Line(first, wide)
-        return line
+            first = next((each.number for each in queue if _is_exclusive(each.terms)), NO_WAITER)
+            multi_key_waiters = deque([each for each in queue if len(each.keys) > 1])
+            summary = self.summaries[key] = _QueueSummary(first, multi_key_waiters)
+        return summary
 
 
 @dataclass(slots=True)
-class _Line:
+class _QueueSummary:
     """A queue as deadlock detection sees it: its first exclusive waiter's number and its multi-key waiters."""
 
-    first_alone: int
-    wide: deque[Waiter]
+    first_exclusive: int
+    multi_key_waiters: deque[Waiter]
 
 
 def holds_before(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
     """Yield (key, hold) for each hold that must end before `waiter` can be granted."""
     for key in waiter.keys:
-        stands = state.standing.get(key)
-        if type(stands) is Hold:
-            yield key, stands
-        elif type(stands) is Phase and _waits_for_all(state, waiter, key, stands):
-            for hold in stands.holds.values():
+        occupant = state.standing.get(key)
+        if type(occupant) is Hold:
+            yield key, occupant
+        elif type(occupant) is Phase and _is_blocked_by_all_readers(state, waiter, key, occupant):
+            for hold in occupant.holds.values():
                 yield key, hold
 
 
-def _waits_for_all(state: State, waiter: Waiter, key: str, phase: Phase) -> bool:
+def _is_blocked_by_all_readers(state: State, waiter: Waiter, key: str, phase: Phase) -> bool:
     """Return whether all shared holds of `key` must end before `waiter` can be granted."""
     if phase.limit is not None:
         return phase.limit == 1
-    if _is_alone(waiter.terms):
+    if _is_exclusive(waiter.terms):
         return True
-    return any(_is_alone(ahead.terms) for ahead in _before(state, waiter, key))
+    return any(_is_exclusive(ahead.terms) for ahead in _waiters_ahead(state, waiter, key))
 
 
-def _is_alone(terms: Terms) -> bool:
+def _is_exclusive(terms: Terms) -> bool:
     return terms.mode == "exclusive"
 
 
-def _before(state: State, waiter: Waiter, key: str) -> Iterator[Waiter]:
+def _waiters_ahead(state: State, waiter: Waiter, key: str) -> Iterator[Waiter]:
     queue = state.queues.get(key)
     if queue is None:
         return iter(())

@@ -12,7 +12,7 @@ from holdfast.table.records import Hold
 from holdfast.table.state import State
 
 
-def work_keys(hold: Hold) -> tuple[str, ...]:
+def completable_keys(hold: Hold) -> tuple[str, ...]:
     """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
     return hold.keys if hold.terms.attempt is None else hold.keys[:1]
 
@@ -24,7 +24,7 @@ def has_failed(hold: Hold, ended: Ended, outcome: ReleaseOutcome | None) -> bool
     return outcome in ("failed", "unclean")
 
 
-def record_ending(
+def record_hold_end(
     state: State,
     hold: Hold,
     ending: Previous,
@@ -41,20 +41,20 @@ def record_ending(
     if outcome == "unused":
         by_key = {key: ending for key in keys if not history.is_unfinished(key)}
     elif is_unfinished:
-        by_key = {key: _unfinished(state, hold, key, ending, outcome) for key in keys}
+        by_key = {key: _build_unfinished_record(state, hold, key, ending, outcome) for key in keys}
     elif completed and len(completed) < len(keys):
         released = Previous(hold.token, "released")
         by_key = {key: ending if key in completed else released for key in keys}
-    history.hold_ended(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
+    history.record_hold_end(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
     if state.checkpoints and hold.terms.mode == "exclusive" and outcome != "unused":
-        for key in work_keys(hold):
+        for key in completable_keys(hold):
             if is_unfinished:
                 keep_checkpoint(state, key, evictable=ending.failed)
             else:
                 drop_checkpoint(state, key)
 
 
-def _unfinished(
+def _build_unfinished_record(
     state: State, hold: Hold, key: str, ending: Previous, outcome: ReleaseOutcome | None
 ) -> Previous:
     """Return the record for one key of a hold that failed, expired or was forced."""

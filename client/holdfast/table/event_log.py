@@ -24,7 +24,7 @@ Kind = Literal["granted", "ended", "resolved", "forgotten"]
 GENESIS: Final = bytes(32)
 """The all-zero hash that precedes the first block of the hash chain."""
 
-Raw = tuple[Any, ...]
+RawRecord = tuple[Any, ...]
 
 
 class Record(NamedTuple):
@@ -84,7 +84,7 @@ class EventLog:
         self.before = GENESIS  # the hash that the oldest kept block follows
         self.blocks: list[Block] = []
         self.size = 0
-        self.open: list[Raw] = []
+        self.open: list[RawRecord] = []
         self.open_first = 1
         self.open_keys = 0
 
@@ -103,7 +103,7 @@ class EventLog:
         """The hash of the last full block."""
         return self.blocks[-1].hash if self.blocks else self.before
 
-    def append(self, record: Raw, keys: int) -> None:
+    def append(self, record: RawRecord, keys: int) -> None:
         """Append an event, and seal the open block if it is full.
 
         `record` has the fields of a `Record` without the revision and trailing Nones. `keys` is its number of keys.
@@ -112,13 +112,16 @@ class EventLog:
         records.append(record)
         self.open_keys = named = self.open_keys + keys
         if len(records) >= TRAIL_BLOCK_RECORDS or named >= TRAIL_BLOCK_KEYS:
-            self._seal()
+            self._seal_block()
 
-    def _seal(self) -> None:
+    def _seal_block(self) -> None:
         # Copy the bytes before retaining them: msgspec over-allocates its buffer by up to 50 %.
         packed = bytes(memoryview(pack(self.open)))
         block = Block(
-            self.open_first, len(self.open), packed, chain(self.head, self.open_first, packed)
+            self.open_first,
+            len(self.open),
+            packed,
+            compute_block_hash(self.head, self.open_first, packed),
         )
         self.blocks.append(block)
         self.size += len(packed)
@@ -133,13 +136,13 @@ class EventLog:
             drop += 1
         del self.blocks[:drop]
 
-    def begin_again(self, first: int) -> None:
+    def reset_to_revision(self, first: int) -> None:
         """Drop all events and continue at revision `first`, keeping the hash chain.
 
         Watches of earlier revisions get an error.
         """
         if self.open:
-            self._seal()
+            self._seal_block()
         self.before = self.head
         self.blocks, self.size = [], 0
         self.open_first = first
@@ -154,20 +157,20 @@ class EventLog:
             )
         found: list[Record] = []
         for block in self.blocks[self.find_block(after + 1) :]:
-            found += records_of(block)[max(0, after + 1 - block.first) :]
+            found += decode_block(block)[max(0, after + 1 - block.first) :]
             if len(found) >= limit:
                 return found[:limit]
         start = max(0, after + 1 - self.open_first)
         open_records = enumerate(
             self.open[start : start + limit - len(found)], self.open_first + start
         )
-        return found + [_record(revision, raw) for revision, raw in open_records]
+        return found + [_build_record(revision, raw) for revision, raw in open_records]
 
     def of_key(self, key: str, after: int) -> list[Record]:
         """Return all retained events of `key` after revision `after`."""
-        return self.some_of_key(key, after, len(self.blocks))[0]
+        return self.search_key_events(key, after, len(self.blocks))[0]
 
-    def some_of_key(self, key: str, after: int, blocks_max: int) -> tuple[list[Record], int]:
+    def search_key_events(self, key: str, after: int, blocks_max: int) -> tuple[list[Record], int]:
         """Return the events of `key` from at most `blocks_max` matching blocks, and the last revision searched."""
         needle = pack(key)
         found: list[Record] = []
@@ -178,11 +181,11 @@ class EventLog:
                 return found, max(after, block.first - 1)
             blocks_max -= 1
             found += [
-                each for each in records_of(block) if each.revision > after and key in each.keys
+                each for each in decode_block(block) if each.revision > after and key in each.keys
             ]
         for revision, raw in enumerate(self.open, self.open_first):
             if revision > after and key in raw[4]:
-                found.append(_record(revision, raw))
+                found.append(_build_record(revision, raw))
         return found, max(after, self.last_revision)
 
     def find_block(self, revision: int) -> int:
@@ -192,18 +195,19 @@ class EventLog:
         return max(0, bisect_right(self.blocks, revision, key=lambda block: block.first) - 1)
 
 
-def chain(before: bytes, first: int, packed: bytes) -> bytes:
+def compute_block_hash(before: bytes, first: int, packed: bytes) -> bytes:
     """Return the hash of a block, computed from the previous hash, its first revision and its encoded events."""
     return hashlib.blake2b(before + first.to_bytes(8, "big") + packed, digest_size=32).digest()
 
 
-def records_of(block: Block) -> list[Record]:
+def decode_block(block: Block) -> list[Record]:
     """Decode the event records of a sealed block."""
     return [
-        _record(revision, raw) for revision, raw in enumerate(unpack(block.packed), block.first)
+        _build_record(revision, raw)
+        for revision, raw in enumerate(unpack(block.packed), block.first)
     ]
 
 
-def _record(revision: int, raw: Any) -> Record:
+def _build_record(revision: int, raw: Any) -> Record:
     kind, cluster_ms, wall_ms, token, keys, *rest = raw
     return Record(revision, kind, cluster_ms, wall_ms, token, tuple(keys), *rest)

@@ -13,9 +13,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from holdfast import wire
-from holdfast.table.attempts import check_room
+from holdfast.table.attempts import check_result_capacity
 from holdfast.table.levels import ATTEMPTS
-from holdfast.table.limits import INCARNATION_TOKENS_MAX, KEY_CHARS_SURELY_SHORT
+from holdfast.table.limits import INCARNATION_TOKENS_MAX, KEY_CHARS_WITHIN_BYTE_LIMIT
 from holdfast.table.operations import (
     PLAIN,
     Acquire,
@@ -27,10 +27,10 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import Closed, Granted, Queued, Released
-from holdfast.table.records import Fingerprint, Hold, Request, RequestBook, Session
-from holdfast.table.state import Out, State
+from holdfast.table.records import Fingerprint, Hold, RequestCache, Session, StoredRequest
+from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import dequeue, enqueue
-from holdfast.table.validation import CONTEXT_CHARS_SURELY_SHORT, OWNER_CHARS_SURELY_SHORT
+from holdfast.table.validation import CONTEXT_CHARS_WITHIN_BYTE_LIMIT, OWNER_CHARS_WITHIN_BYTE_LIMIT
 
 _HANDLED_FIELDS: Final[dict[type[Struct], str]] = {
     Acquire: "keys session ttl_ms wait_ms request_id settled owner context terms",
@@ -46,8 +46,8 @@ IS_ENABLED: Final = all(
 """Whether the fast path handles every field of its operation types. A new field disables it until that field is handled too."""
 
 
-def applying(
-    state: State, operations: Sequence[tuple[Origin, Operation]], out: Out
+def apply_or_defer(
+    state: State, operations: Sequence[tuple[Origin, Operation]], out: OutcomeList
 ) -> Iterator[tuple[Origin, Operation]]:
     """Apply the operations that qualify for the fast path, in order, and yield the others.
 
@@ -69,7 +69,7 @@ def applying(
             if (
                 len(keys) != 1
                 or (key := keys[0]) in checkpoints
-                or not 0 < len(key) <= KEY_CHARS_SURELY_SHORT
+                or not 0 < len(key) <= KEY_CHARS_WITHIN_BYTE_LIMIT
                 or not key.isprintable()
                 or (
                     (terms := operation.terms) is not PLAIN
@@ -77,7 +77,9 @@ def applying(
                 )
                 or (
                     context
-                    and (len(context) > CONTEXT_CHARS_SURELY_SHORT or not context.isprintable())
+                    and (
+                        len(context) > CONTEXT_CHARS_WITHIN_BYTE_LIMIT or not context.isprintable()
+                    )
                 )
                 or not 0 <= operation.wait_ms <= limits.wait_ms_max
                 or len(standing) + tally.keys_waited >= limits.keys_held_max
@@ -87,35 +89,35 @@ def applying(
                 continue
             waits, session = key in standing or key in queues, sessions.get(operation.session)
             if session is None:
-                session = None if waits else _session_of_its_own(state, operation)
+                session = None if waits else _open_implicit_session(state, operation)
                 if session is None:
                     yield addressed
                     continue
             else:
-                book, settled = session.requests, operation.settled
+                cache, settled = session.requests, operation.settled
                 if (
-                    book is None
+                    cache is None
                     or session.implicit
                     or type(request_id) is not int
-                    or not (book.integer_ids or (book.settled,))[-1] < request_id
+                    or not (cache.integer_ids or (cache.settled,))[-1] < request_id
                     or request_id > wire.INTEGER_MAX
-                    or len(book.by_id) >= limits.request_ids_per_session_max
+                    or len(cache.by_id) >= limits.request_ids_per_session_max
                     or operation.ttl_ms is not None
                     or operation.owner is not None
                     or (
                         settled is not None
                         and (
                             not 0 <= settled < request_id
-                            or (session.waiters and _gives_up_a_wait(book, settled))
+                            or (session.waiters and _has_settled_waiter(cache, settled))
                         )
                     )
-                    or (waits and not _may_wait(state, session, operation))
+                    or (waits and not _can_enqueue(state, session, operation))
                 ):
                     yield addressed
                     continue
-                ids, by_id = book.integer_ids, book.by_id
-                if settled is not None and settled > book.settled:
-                    book.settled = settled
+                ids, by_id = cache.integer_ids, cache.by_id
+                if settled is not None and settled > cache.settled:
+                    cache.settled = settled
                     count = bisect_right(ids, settled)
                     for each in ids[:count]:
                         del by_id[each]
@@ -125,7 +127,7 @@ def applying(
                 if waits:
                     waiter, position = enqueue(state, session, operation, session.owner, origin)
                     out.append((origin, Queued(position)))
-                    by_id[request_id] = Request(fingerprint, waiter)
+                    by_id[request_id] = StoredRequest(fingerprint, waiter)
                     continue
             owner, waited_ms = session.owner, 0
         else:
@@ -134,13 +136,13 @@ def applying(
                 if hold is not None and hold.session != operation.session:
                     hold = None
             else:
-                hold = _hold_of_its_own(state, operation)
+                hold = _find_implicit_hold(state, operation)
             if (
                 hold is None
                 or len(keys := hold.keys) != 1
                 or (key := keys[0]) in checkpoints
                 or hold.terms is not PLAIN
-                or (key in queues and not _is_next_ordinary(state, key))
+                or (key in queues and not _can_grant_next_waiter(state, key))
             ):
                 yield addressed
                 continue
@@ -155,10 +157,10 @@ def applying(
                     del tasks[context]
             hold.ended = "released"
             totals.releases += 1
-            history.hold_ended(token, name, keys, "released")
+            history.record_hold_end(token, name, keys, "released")
             held_ms = now_ms - hold.granted_ms
-            told: tuple[Any, ...] = ("ended", now_ms, wall_ms, token, keys, hold.owner, context)
-            event_log.append((*told, "exclusive", None, None, held_ms, "released"), 1)
+            event: tuple[Any, ...] = ("ended", now_ms, wall_ms, token, keys, hold.owner, context)
+            event_log.append((*event, "exclusive", None, None, held_ms, "released"), 1)
             if session.implicit:
                 del sessions[name]
                 history.session_ended(name, "released")
@@ -186,14 +188,14 @@ def applying(
                 tasks = session.tasks = {}
             tasks[context] = tasks.get(context, 0) + 1
         mode = "exclusive"
-        told = ("granted", now_ms, wall_ms, token, keys, owner, context, mode, None, waited_ms)
-        event_log.append(told, 1)
+        event = ("granted", now_ms, wall_ms, token, keys, owner, context, mode, None, waited_ms)
+        event_log.append(event, 1)
         previous, horizon = (history.previous.get(key),), history.horizon
         remaining_ms = (session.deadline_ms or 0) - now_ms
         granted = Granted(token, token, keys, mode, session.id, remaining_ms, previous, horizon)
         out.append((origin, granted))
         if request_id is not None:
-            by_id[request_id] = Request(fingerprint, None, hold, None, previous, horizon)
+            by_id[request_id] = StoredRequest(fingerprint, None, hold, None, previous, horizon)
 
 
 def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
@@ -208,11 +210,11 @@ def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
         and attempt.digest.isprintable()
         and key not in state.standing
         and key not in state.queues
-        and check_room(state, 1, wire.RESULT_BYTES_MAX) is None
+        and check_result_capacity(state, 1, wire.RESULT_BYTES_MAX) is None
     )
 
 
-def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
+def _open_implicit_session(state: State, operation: Acquire) -> Session | None:
     """Open the implicit session of an acquire without a request id, or return None if the general path is needed."""
     name, ttl_ms, owner, limits = operation.session, operation.ttl_ms, operation.owner, state.limits
     if (
@@ -220,7 +222,7 @@ def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
         or not limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max
         or operation.request_id is not None
         or operation.settled is not None
-        or (owner and (len(owner) > OWNER_CHARS_SURELY_SHORT or not owner.isprintable()))
+        or (owner and (len(owner) > OWNER_CHARS_WITHIN_BYTE_LIMIT or not owner.isprintable()))
         or not 0 < len(name) <= wire.SESSION_ID_CHARS_MAX
         or not name.isprintable()
         or name in state.history.ended_sessions
@@ -233,7 +235,7 @@ def _session_of_its_own(state: State, operation: Acquire) -> Session | None:
     return session
 
 
-def _hold_of_its_own(state: State, operation: Operation) -> Hold | None:
+def _find_implicit_hold(state: State, operation: Operation) -> Hold | None:
     """Return the single hold of the implicit session that `operation` closes, or None for any other operation."""
     if type(operation) is not CloseSession:
         return None
@@ -243,15 +245,15 @@ def _hold_of_its_own(state: State, operation: Operation) -> Hold | None:
     return next(iter(session.holds.values()))
 
 
-def _gives_up_a_wait(book: RequestBook, settled: int) -> bool:
-    ids, by_id = book.integer_ids, book.by_id
+def _has_settled_waiter(cache: RequestCache, settled: int) -> bool:
+    ids, by_id = cache.integer_ids, cache.by_id
     for each in ids[: bisect_right(ids, settled)]:  # noqa: SIM110 - a generator would be one more call
         if by_id[each].waiter is not None:
             return True
     return False
 
 
-def _may_wait(state: State, session: Session, operation: Acquire) -> bool:
+def _can_enqueue(state: State, session: Session, operation: Acquire) -> bool:
     """Return whether the fast path can queue an acquire.
 
     The key must be held exclusively, the queue must have room, and the task must hold nothing, which rules out a deadlock.
@@ -266,7 +268,7 @@ def _may_wait(state: State, session: Session, operation: Acquire) -> bool:
     )
 
 
-def _is_next_ordinary(state: State, key: str) -> bool:
+def _can_grant_next_waiter(state: State, key: str) -> bool:
     """Return whether the fast path can grant `key` to its first waiter.
 
     The waiter's session is alive, because this entry's expiries have already run.

@@ -19,7 +19,7 @@ from holdfast.table.limits import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
 
-LOOKED_AT_PER_KEY: Final = 4
+SWEEP_ITEMS_PER_KEY: Final = 4
 """Stale heap items examined for each key whose hold ends."""
 
 UNRANKED_MAX: Final = 2_000
@@ -58,7 +58,7 @@ class History:
         self.ended_sessions: dict[str, Ended] = {}
         self.ended_order: deque[str] = deque()
 
-    def hold_ended(
+    def record_hold_end(
         self,
         token: int,
         session: str,
@@ -85,13 +85,13 @@ class History:
         if heap is None:
             if len(previous) <= self.unranked_max:
                 return
-            heap = self._rank()
+            heap = self._build_eviction_heap()
         while len(previous) > self.previous_max:
             self._drop_oldest(heap)
         if heap.aside or len(heap.items) > 2 * len(previous) + LEFT_OVERS_SLACK:
-            heap.sweep(self._living, LOOKED_AT_PER_KEY * len(keys))
+            heap.sweep(self._filter_current, SWEEP_ITEMS_PER_KEY * len(keys))
 
-    def _rank(self) -> SweptHeap[tuple[int, str]]:
+    def _build_eviction_heap(self) -> SweptHeap[tuple[int, str]]:
         """Build the eviction heap, which orders keys by the token of their last hold."""
         heap = self.previous_heap = SweptHeap()
         heap.items = sorted([(each.token, key) for key, each in self.previous.items()])
@@ -124,22 +124,22 @@ class History:
         while len(self.ended_sessions) > self.ended_sessions_max:
             del self.ended_sessions[self.ended_order.popleft()]
 
-    def remember(self, key: str, previous: Previous) -> None:
+    def restore_previous(self, key: str, previous: Previous) -> None:
         """Reinsert the record of a key's last hold, as when loading a snapshot."""
         self.previous[key] = previous
         if self.previous_heap is not None:
             self.previous_heap.push((previous.token, key))
         elif len(self.previous) > self.unranked_max:
-            self._rank()
+            self._build_eviction_heap()
 
     def forget_clean_ends(self, horizon: int) -> None:
         """Delete the records of cleanly ended holds after a restore, since unknown holds up to `horizon` may have followed."""
         kept = [each for each in self.previous.items() if self.is_unfinished(each[0])]
         self.previous, self.previous_heap, self.horizon = {}, None, horizon
         for key, previous in kept:
-            self.remember(key, previous)
+            self.restore_previous(key, previous)
 
-    def _living(self, items: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    def _filter_current(self, items: list[tuple[int, str]]) -> list[tuple[int, str]]:
         """Return the heap items whose token is still the last hold of their key."""
         found = self.previous.get
         return [each for each in items if (last := found(each[1])) and last.token == each[0]]
@@ -148,7 +148,7 @@ class History:
         """Drop the key whose last hold has the smallest token; outdated items of the heap are skipped."""
         while True:
             item = heap.pop()
-            if self._living([item]):
+            if self._filter_current([item]):
                 del self.previous[item[1]]
                 self.horizon = max(self.horizon, item[0])
                 return

@@ -5,32 +5,32 @@ The contract of `rules.py` applies. Both need an exclusive hold: one of several 
 
 from __future__ import annotations
 
-from holdfast.table.attempts import check_room
+from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import store_checkpoint
-from holdfast.table.endings import work_keys
+from holdfast.table.endings import completable_keys
 from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, Origin
 from holdfast.table.outcomes import Checkpointed, Completed, Note, Refused
 from holdfast.table.records import Closure, Hold
 from holdfast.table.refusals import conflict, not_held
 from holdfast.table.rules import remove_session
-from holdfast.table.state import Out, State
-from holdfast.table.steps import Steps, begin
-from holdfast.table.table import end_hold, link_closure, promote, refuse_waiters_of
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import Steps, run_first_steps
+from holdfast.table.table import end_hold, index_closure, promote_waiters, refuse_waiters_of
 from holdfast.table.validation import check_checkpoint, check_complete
 
 
-def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Steps | None:
+def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList) -> Steps | None:
     """End a hold and mark its keys as done, so that later requests receive the stored result."""
-    hold = _hold_of(state, operation.session, operation.token)
+    hold = _find_hold(state, operation.session, operation.token)
     refusal = check_complete(operation)
     if refusal is None and hold is None:
-        out.append((origin, _completed_before(state, operation)))
+        out.append((origin, _replay_complete(state, operation)))
         return None
     if refusal is not None or hold is None:
         out.append((origin, refusal or not_held(None)))
         return None
-    attempt, keys = hold.terms.attempt, work_keys(hold)
-    refusal = _not_exclusive(hold)
+    attempt, keys = hold.terms.attempt, completable_keys(hold)
+    refusal = _check_exclusive(hold)
     if refusal is None and type(operation) is CompleteKeys:
         if not operation.keys or not set(operation.keys).issubset(keys):
             refusal = conflict(
@@ -38,7 +38,9 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
             )
         keys = tuple([key for key in keys if key in operation.keys])
     if refusal is None and attempt is None:
-        refusal = check_room(state, len(keys), len(keys) * len(operation.result.encode()))
+        refusal = check_result_capacity(
+            state, len(keys), len(keys) * len(operation.result.encode())
+        )
     if refusal is not None:
         out.append((origin, refusal))
         return None
@@ -50,39 +52,39 @@ def complete(state: State, origin: Origin, operation: Complete, out: Out) -> Ste
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     result, digest = operation.result, None if attempt is None else attempt.digest
     for key in keys:
-        link_closure(
+        index_closure(
             state, Closure(key, "done", hold.token, "completed", deadline_ms, result, digest)
         )
-    return begin(_answer_waiters(state, hold, out)) if state.queues else None
+    return run_first_steps(_notify_waiters(state, hold, out)) if state.queues else None
 
 
-def _answer_waiters(state: State, hold: Hold, out: Out) -> Steps:
+def _notify_waiters(state: State, hold: Hold, out: OutcomeList) -> Steps:
     """Give the result to the waiters of the completed keys, and promote those of the released keys."""
     changed = dict.fromkeys(hold.keys)
     for closure in state.done[hold.token]:
         yield from refuse_waiters_of(state, closure, changed, out)
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
-def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Out) -> None:
+def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: OutcomeList) -> None:
     """Store a holder's checkpoint, replacing the previous one.
 
     Every later grant of the keys includes the checkpoint, until a hold ends cleanly.
     """
-    hold = _hold_of(state, operation.session, operation.token)
+    hold = _find_hold(state, operation.session, operation.token)
     refusal = check_checkpoint(operation)
     if refusal is None:
-        refusal = _ended_before(state, operation) if hold is None else _not_exclusive(hold)
-    if refusal is None and hold is not None and _is_late(state, hold, operation.number):
+        refusal = _refuse_ended_hold(state, operation) if hold is None else _check_exclusive(hold)
+    if refusal is None and hold is not None and _is_stale_checkpoint(state, hold, operation.number):
         out.append((origin, Checkpointed(hold.token)))
         return
     if refusal is None and hold is not None:
         note = Note(hold.token, operation.value, operation.number or 0)
-        refusal = store_checkpoint(state, work_keys(hold), note)
+        refusal = store_checkpoint(state, completable_keys(hold), note)
     out.append((origin, refusal or Checkpointed(operation.token)))
 
 
-def _is_late(state: State, hold: Hold, number: int | None) -> bool:
+def _is_stale_checkpoint(state: State, hold: Hold, number: int | None) -> bool:
     """Return whether the hold has already stored a checkpoint with the same or a higher number.
 
     Time 0: checkpoint 1 is sent to a node that does not respond. Time 1: it is sent again through another node, and then
@@ -94,21 +96,21 @@ def _is_late(state: State, hold: Hold, number: int | None) -> bool:
     )
 
 
-def _hold_of(state: State, session: str, token: int) -> Hold | None:
+def _find_hold(state: State, session: str, token: int) -> Hold | None:
     hold = state.holds.get(token)
     return hold if hold is not None and hold.session == session else None
 
 
-def _ended_before(state: State, operation: Complete | Checkpoint) -> Refused:
+def _refuse_ended_hold(state: State, operation: Complete | Checkpoint) -> Refused:
     session, ended = state.history.endings.get(operation.token, (None, None))
     return not_held(ended if session == operation.session else None)
 
 
-def _completed_before(state: State, operation: Complete) -> Completed | Refused:
+def _replay_complete(state: State, operation: Complete) -> Completed | Refused:
     """Return the original response to a retried `complete`, or a refusal if the request is not a retry."""
     session, ended = state.history.endings.get(operation.token, (None, None))
     if session != operation.session or ended != "completed":
-        return _ended_before(state, operation)
+        return _refuse_ended_hold(state, operation)
     closures = state.done.get(operation.token)
     if closures is None:
         return Completed(operation.token, 0)
@@ -118,7 +120,7 @@ def _completed_before(state: State, operation: Complete) -> Completed | Refused:
     return Completed(operation.token, (closure.deadline_ms or 0) - state.cluster_time_ms)
 
 
-def _not_exclusive(hold: Hold) -> Refused | None:
+def _check_exclusive(hold: Hold) -> Refused | None:
     if hold.terms.mode == "exclusive":
         return None
     return conflict(

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.records import Phase
-from holdfast.table.rules import end_session, withdraw_everybody
-from holdfast.table.state import Out, State
-from holdfast.table.steps import finish
+from holdfast.table.rules import end_session, withdraw_all_waiters
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import run_all_steps
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
@@ -47,17 +47,17 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     state.last_term = None
     state.origins.last.clear()
     state.wall_ms = _last_wall_ms(state)
-    state.event_log.begin_again(first + 1)
-    out: Out = []
-    withdraw_everybody(state, out)
+    state.event_log.reset_to_revision(first + 1)
+    out: OutcomeList = []
+    withdraw_all_waiters(state, out)
     state.history.forget_clean_ends(first)
     if keep_holds:
-        _lease_anew(state)
+        _restart_leases(state)
         _raise_fences(state, first)
     else:
         for session in list(state.sessions.values()):
             state.totals.expired_sessions += 1
-            finish(end_session(state, session, "expired", out))
+            run_all_steps(end_session(state, session, "expired", out))
     state.deadlines.sweep()
 
 
@@ -72,7 +72,7 @@ def _last_wall_ms(state: State) -> int:
     return last[0].wall_ms if last else 0
 
 
-def _lease_anew(state: State) -> None:
+def _restart_leases(state: State) -> None:
     for session in state.sessions.values():
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
 
@@ -83,6 +83,6 @@ def _raise_fences(state: State, fence: int) -> None:
     Time 0: the backup contains a reader with fence 3. Time 1: the reader releases, and a writer shows token 9 to the resource.
     Time 2: the restore keeps the reader. Time 3: a new reader joins it; with fence 3, the resource would reject that reader.
     """
-    for stands in state.standing.values():
-        if isinstance(stands, Phase):
-            stands.fence = fence
+    for occupant in state.standing.values():
+        if isinstance(occupant, Phase):
+            occupant.fence = fence

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from holdfast.table import attempts, quotas
 from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
-from holdfast.table.event_log import chain
+from holdfast.table.event_log import compute_block_hash
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Closure, Hold, Phase, Session
-from holdfast.table.state import State, Tally
+from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import is_joinable
 
 if TYPE_CHECKING:
@@ -28,22 +28,22 @@ def check_invariants(machine: Machine) -> None:
     """Check the consistency of a lock table, raising `InvariantViolation` at the first violation."""
     state = machine.state
     _check_holds(state)
-    _check_standing(state)
+    _check_key_occupants(state)
     _check_closures(state)
     _check_waiters(state)
-    _check_nobody_is_stranded(state)
+    _check_no_grantable_waiter(state)
     for session in state.sessions.values():
         _check_session(state, session)
     _check_deadlines(state)
     _check_history(state)
-    _check_tally(state)
-    _check_trail(state)
+    _check_usage_counts(state)
+    _check_event_log(state)
     _check_limits(state)
 
 
-def _require(condition: bool, sentence: str) -> None:
+def _require(condition: bool, message: str) -> None:
     if not condition:
-        raise InvariantViolation(sentence)
+        raise InvariantViolation(message)
 
 
 def _check_holds(state: State) -> None:
@@ -55,25 +55,25 @@ def _check_holds(state: State) -> None:
         session = state.sessions[hold.session]
         _require(session.holds.get(token) is hold, f"hold {token} is missing from its session")
         for key in hold.keys:
-            stands = state.standing.get(key)
+            occupant = state.standing.get(key)
             if hold.terms.mode == "exclusive":
-                _require(stands is hold, f"exclusive hold {token} does not own all its keys (G1)")
+                _require(occupant is hold, f"exclusive hold {token} does not own all its keys (G1)")
             else:
-                shares = isinstance(stands, Phase) and stands.holds.get(token) is hold
+                shares = isinstance(occupant, Phase) and occupant.holds.get(token) is hold
                 _require(shares, f"shared hold {token} is missing from one of its keys")
         last = token
     _require(last <= state.last_token, "a hold has a token not yet issued (G2)")
 
 
-def _check_standing(state: State) -> None:
-    for key, stands in state.standing.items():
-        if isinstance(stands, Hold):
-            living = state.holds.get(stands.token) is stands and key in stands.keys
-            _require(living, "a key refers to a hold that does not hold it")
-        elif isinstance(stands, Phase):
-            _check_phase(state, key, stands)
+def _check_key_occupants(state: State) -> None:
+    for key, occupant in state.standing.items():
+        if isinstance(occupant, Hold):
+            live = state.holds.get(occupant.token) is occupant and key in occupant.keys
+            _require(live, "a key refers to a hold that does not hold it")
+        elif isinstance(occupant, Phase):
+            _check_phase(state, key, occupant)
         else:
-            _require(state.closures.get(key) is stands, "a closed key is not indexed")
+            _require(state.closures.get(key) is occupant, "a closed key is not indexed")
 
 
 def _check_phase(state: State, key: str, phase: Phase) -> None:
@@ -85,8 +85,8 @@ def _check_phase(state: State, key: str, phase: Phase) -> None:
     opened = phase.fence <= min(phase.holds) or carried_over
     _require(opened, "the fence of a shared key is above its oldest hold's token")
     for token, hold in phase.holds.items():
-        living = state.holds.get(token) is hold and key in hold.keys
-        _require(living and hold.terms.mode == "shared", "a shared key has an invalid hold")
+        live = state.holds.get(token) is hold and key in hold.keys
+        _require(live and hold.terms.mode == "shared", "a shared key has an invalid hold")
         _require(hold.terms.limit == phase.limit, "holders of a key disagree on its limit")
 
 
@@ -136,15 +136,15 @@ def _check_waiters(state: State) -> None:
         _require(len(queue) > 0, "an empty wait queue was not deleted")
         _require(list(queue) == sorted(queue), "a wait queue is not in log order (G5)")
         limits = {waiter.terms.limit for waiter in queue.values()}
-        stands = state.standing.get(key)
-        if isinstance(stands, Hold | Phase):
-            limits.add(stands.limit if isinstance(stands, Phase) else None)
+        occupant = state.standing.get(key)
+        if isinstance(occupant, Hold | Phase):
+            limits.add(occupant.limit if isinstance(occupant, Phase) else None)
         _require(len(limits) == 1, "requests for a key disagree on its limit")
         queued_total += len(queue)
     _require(queued_total == state.tally.keys_waited, "a queue contains a removed waiter")
 
 
-def _check_nobody_is_stranded(state: State) -> None:
+def _check_no_grantable_waiter(state: State) -> None:
     """Check that no waiter is still queued although it could be granted."""
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
         return
@@ -152,8 +152,8 @@ def _check_nobody_is_stranded(state: State) -> None:
         blocked = any(
             next(iter(state.queues[key])) != number
             or (
-                (stands := state.standing.get(key)) is not None
-                and not is_joinable(stands, waiter.terms)
+                (occupant := state.standing.get(key)) is not None
+                and not is_joinable(occupant, waiter.terms)
             )
             for key in waiter.keys
         )
@@ -185,23 +185,23 @@ def _check_session(state: State, session: Session) -> None:
 
 
 def _check_requests(state: State, session: Session) -> None:
-    book = session.requests
-    if book is None:
+    cache = session.requests
+    if cache is None:
         return
-    integers = sorted(name for name in book.by_id if isinstance(name, int))
-    _require(integers == book.integer_ids, "the index of integer request ids is wrong")
-    _require(not integers or integers[0] > book.settled, "a settled request was not deleted")
-    for name, request in book.by_id.items():
+    integers = sorted(name for name in cache.by_id if isinstance(name, int))
+    _require(integers == cache.integer_ids, "the index of integer request ids is wrong")
+    _require(not integers or integers[0] > cache.settled, "a settled request was not deleted")
+    for name, request in cache.by_id.items():
         outcomes = (request.waiter, request.hold, request.refused)
         one = sum(outcome is not None for outcome in outcomes) == 1
         _require(one, "a request does not have exactly one outcome (G6)")
         if request.waiter is not None:
             number = request.waiter.number
-            living = state.waiters.get(number) is request.waiter
-            _require(living and request.waiter.request_id == name, "a request has a stale waiter")
+            live = state.waiters.get(number) is request.waiter
+            _require(live and request.waiter.request_id == name, "a request has a stale waiter")
         if request.hold is not None and request.hold.ended is None:
-            living = state.holds.get(request.hold.token) is request.hold
-            _require(living, "a granted request refers to an unknown hold")
+            live = state.holds.get(request.hold.token) is request.hold
+            _require(live, "a granted request refers to an unknown hold")
 
 
 def _check_deadlines(state: State) -> None:
@@ -221,8 +221,8 @@ def _check_deadlines(state: State) -> None:
     timed = sum(closure.deadline_ms is not None for closure in state.closures.values())
     expected = leases + len(state.waiters) + timed
     _require(current >= expected, "a deadline is missing from the expiry heap")
-    living = len(state.sessions) + len(state.waiters) + len(state.closures)
-    _require(heap.is_swept(living) or len(heap.aside) > 0, "stale deadlines are not being swept")
+    live = len(state.sessions) + len(state.waiters) + len(state.closures)
+    _require(heap.is_swept(live) or len(heap.aside) > 0, "stale deadlines are not being swept")
 
 
 def _check_history(state: State) -> None:
@@ -241,14 +241,14 @@ def _check_history(state: State) -> None:
     _require(all(token not in state.holds for token in history.endings), "an ended hold is active")
 
 
-def _check_tally(state: State) -> None:
+def _check_usage_counts(state: State) -> None:
     """Check the cached usage counters against a recount of the records."""
     tally = state.tally
     waiters = state.waiters.values()
     _require(tally.keys_waited == sum(len(each.keys) for each in waiters), "wrong waited-key count")
     several = sum(len(each.keys) > 1 for each in waiters)
     _require(tally.waiters_of_several == several, "wrong count of multi-key waiters")
-    closed = Tally().closed
+    closed = UsageCounts().closed
     for closure in state.closures.values():
         closed[closure.by] += 1
     _require(tally.closed == closed, "wrong count of closed keys")
@@ -263,15 +263,18 @@ def _check_tally(state: State) -> None:
     notes = sum(len(note.value.encode()) for note in state.checkpoints.values())
     _require(tally.checkpoint_bytes == notes, "wrong total size of checkpoints")
     counted = (tally.quota_sessions, tally.quota_holds, tally.quota_waiters)
-    _require(counted == quotas.counted_again(state), "wrong quota usage counts")
+    _require(counted == quotas.recount_usage(state), "wrong quota usage counts")
 
 
-def _check_trail(state: State) -> None:
+def _check_event_log(state: State) -> None:
     event_log = state.event_log
     before, following = event_log.before, event_log.first_revision
     for block in event_log.blocks:
         _require(block.first == following, "event log blocks are not contiguous")
-        _require(block.hash == chain(before, block.first, block.packed), "wrong event block hash")
+        _require(
+            block.hash == compute_block_hash(before, block.first, block.packed),
+            "wrong event block hash",
+        )
         before, following = block.hash, block.first + block.length
     named = sum(len(raw[4]) for raw in event_log.open)
     _require(event_log.open_keys == named, "wrong key count in the open event block")
@@ -292,7 +295,9 @@ def _check_limits(state: State) -> None:
     _require(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
     _require(state.tally.closed["done"] <= limits.done_max, "done_max")
     _require(state.tally.done_bytes <= limits.done_bytes_max, "done_bytes_max")
-    _require(attempts.check_room(state, 0, 0) is None, "an attempt has no room for its result")
+    _require(
+        attempts.check_result_capacity(state, 0, 0) is None, "an attempt has no room for its result"
+    )
     _require(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
     _require(state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max")
     _require(len(state.event_log.blocks) <= limits.trail_blocks_max, "trail_blocks_max")

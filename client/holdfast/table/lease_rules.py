@@ -11,14 +11,14 @@ from holdfast.table.outcomes import Refused, Renewed
 from holdfast.table.records import Hold, Session
 from holdfast.table.refusals import conflict, not_held
 from holdfast.table.rules import remove_session
-from holdfast.table.state import Out, State
-from holdfast.table.table import end_hold, grant, no_token_left, remaining_of
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.table import check_token_available, end_hold, grant, remaining_of
 from holdfast.table.validation import check_acquire, check_new_session
 
 
-def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> None:
+def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeList) -> None:
     """Reset the lease of a hold to `ttl_ms` from now, which may shorten it."""
-    hold, refusal = _found(state, operation.session, operation.token)
+    hold, refusal = _find_implicit_hold(state, operation.session, operation.token)
     if hold is not None:
         refusal = check_acquire(
             Acquire(hold.keys, operation.session, operation.ttl_ms), state.limits
@@ -40,12 +40,12 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: Out) -> No
     out.append((origin, Renewed(remaining_of(state, session))))
 
 
-def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out) -> None:
+def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: OutcomeList) -> None:
     """Transfer the keys of a hold to a new holder atomically.
 
     Waiters are bypassed. Quotas are not checked, since the number of held keys stays the same.
     """
-    hold, refusal = _found(state, operation.session, operation.token)
+    hold, refusal = _find_implicit_hold(state, operation.session, operation.token)
     if hold is not None:
         request = Acquire(
             hold.keys,
@@ -56,8 +56,8 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out)
         )
         refusal = (
             check_acquire(request, state.limits)
-            or _taken(state, operation.successor)
-            or no_token_left(state)
+            or _check_session_id_unused(state, operation.successor)
+            or check_token_available(state)
         )
         if hold.terms.attempt is not None:
             refusal = conflict("token", "the hold of a `once` attempt cannot be transferred")
@@ -73,7 +73,9 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Out)
     out.append((origin, granted))
 
 
-def _found(state: State, session: str, token: int) -> tuple[Hold | None, Refused | None]:
+def _find_implicit_hold(
+    state: State, session: str, token: int
+) -> tuple[Hold | None, Refused | None]:
     """Return (hold, None) for an exclusive hold with an implicit session, or else (None, refusal)."""
     hold = state.holds.get(token)
     if hold is None or hold.session != session:
@@ -86,7 +88,7 @@ def _found(state: State, session: str, token: int) -> tuple[Hold | None, Refused
     return hold, None
 
 
-def _taken(state: State, session: str) -> Refused | None:
+def _check_session_id_unused(state: State, session: str) -> Refused | None:
     if session in state.sessions or session in state.history.ended_sessions:
         return conflict("successor", "the session id was already used; choose a new one")
     return check_new_session(session)

@@ -45,7 +45,7 @@ HIGHEST: Final = 5
 LEVEL_MAX: Final = 100
 """The largest number that is recognized as a format level, supported or not."""
 
-BOUNDED_REFUSALS: Final = 3
+BOUNDED_REFUSALS_LEVEL: Final = 3
 """The format level from which a refusal lists a bounded number of holders."""
 
 MEMBERS_CHANGE: Final = 4

@@ -24,7 +24,7 @@ This allows a million grants per second for twelve days, or 350 per second for a
 INCARNATION_TOKENS_MAX: Final = (1 << INCARNATION_BITS) - 1
 """The largest token counter. Higher tokens are reserved for the incarnation that follows a restore."""
 
-KEY_CHARS_SURELY_SHORT: Final = wire.KEY_BYTES_MAX // 4
+KEY_CHARS_WITHIN_BYTE_LIMIT: Final = wire.KEY_BYTES_MAX // 4
 """The key length in characters that always fits the UTF-8 byte limit, so that shorter keys need no encoding to be checked."""
 
 NODE_CHARS_MAX: Final = 64
@@ -39,13 +39,13 @@ TRAIL_BLOCK_RECORDS: Final = 256
 TRAIL_BLOCK_KEYS: Final = 1_024
 """The number of keys at which an event log block is sealed early, since keys dominate its size."""
 
-HOLDERS_TOLD_MAX: Final = 100
+REPORTED_HOLDERS_MAX: Final = 100
 """The maximum number of holders listed in a refusal. A session may store ten thousand refusals."""
 
-CIRCLE_TOLD_MAX: Final = 100
+REPORTED_CYCLE_EDGES_MAX: Final = 100
 """The maximum number of cycle edges listed in a deadlock refusal, which is stored."""
 
-FORCED_TOLD_MAX: Final = 1_000
+REPORTED_FORCED_TOKENS_MAX: Final = 1_000
 """The maximum number of force-released tokens that a session reports until its client releases them."""
 
 DEADLOCK_STEPS_MAX: Final = 10_000
@@ -129,9 +129,9 @@ def digest(limits: Limits) -> bytes:
     """Return a version-independent hash of the limits. Nodes with different hashes refuse to connect to each other."""
     defaults = dataclasses.asdict(Limits())
     values = dataclasses.asdict(limits)
-    told = {
+    hashed = {
         name: value
         for name, value in values.items()
         if name not in LATER or value != defaults[name]
     }
-    return hashlib.blake2b(repr(sorted(told.items())).encode(), digest_size=16).digest()
+    return hashlib.blake2b(repr(sorted(hashed.items())).encode(), digest_size=16).digest()

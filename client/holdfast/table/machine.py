@@ -18,9 +18,8 @@ So a renewal acts before operations that stand ahead of it in the entry, also be
 caller has seen the outcome of any of these operations, so none can rely on their order. Sequence numbers are not affected,
 because the scan accepts or skips each operation by its place before any of them acts.
 
-One entry may mean much work: a session ends with all its holds, or ten thousand waiters are refused. `applying` does it in steps
-(`steps.py`); until the last step, the state is that of no entry. The machine does not know what an entry costs, which node leads,
-or which outcomes have a listener.
+A large entry, such as one that refuses ten thousand waiters, is applied in steps (`steps.py`). The state is inconsistent
+until the last step.
 """
 
 from __future__ import annotations
@@ -71,11 +70,11 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
 from holdfast.table.scanning import IN_USE, Scan, closed_by
-from holdfast.table.state import Out, State
-from holdfast.table.steps import Steps, already, finish
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import Steps, run_all_steps, steps_for_spent_effort
 from holdfast.table.table import holds_on
 
-HANDLERS: Final[dict[type, Callable[[State, Origin, Any, Out], Steps | None]]] = {
+HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     OpenSession: rules.open_session,
     RenewSession: rules.renew_session,
     CloseSession: rules.close_session,
@@ -93,8 +92,8 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, Out], Steps | None]]] =
     ReplaceHold: lease_rules.replace_hold,
     Cancel: rules.cancel,
     Withdraw: rules.withdraw,
-    Barrier: rules.barrier,
-    Malformed: rules.malformed,
+    Barrier: rules.pass_barrier,
+    Malformed: rules.refuse_malformed,
 }
 
 
@@ -140,8 +139,8 @@ class Machine:
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
         """Apply one log entry and return its outcomes in order, each with the origin that receives it."""
-        out: Out = []
-        finish(self.applying(entry, out))
+        out: OutcomeList = []
+        run_all_steps(self.applying(entry, out))
         return out
 
     def applying(self, entry: Entry, out: list[tuple[Origin, Outcome]]) -> Steps:
@@ -155,21 +154,21 @@ class Machine:
         self._advance_time(entry)
         rest, newer_boots = self._admit_and_renew(entry, out)
         if newer_boots and state.waiters:
-            yield from rules.withdraw_older_boots(state, newer_boots, out)
+            yield from rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
         deadlines = state.deadlines
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
             yield from rules.expire(state, record, out) or ()
             yield
-        for origin, operation in fast_path.applying(state, rest, out):
+        for origin, operation in fast_path.apply_or_defer(state, rest, out):
             if state.level < levels.HIGHEST and levels.needed(operation) > state.level:
                 # Refuse the operation exactly as an older version would.
-                rules.malformed(state, origin, Malformed("unknown operation"), out)
+                rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
                 continue
             steps = HANDLERS[type(operation)](state, origin, operation, out)
             if steps is not None:
                 yield from steps
             if state.effort:
-                yield from already(state)
+                yield from steps_for_spent_effort(state)
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
         deadlines.sweep()
 
@@ -187,7 +186,7 @@ class Machine:
         state.wall_ms = entry.wall_ms
 
     def _admit_and_renew(
-        self, entry: Entry, out: Out
+        self, entry: Entry, out: OutcomeList
     ) -> tuple[Sequence[tuple[Origin, Operation]], Sequence[Origin]]:
         """Filter out duplicate and out-of-order operations, and apply session renewals.
 
@@ -255,17 +254,17 @@ class Machine:
 
         This scans all keys without pausing. A node must step through a `Scan` instead.
         """
-        scan = self._scanned(Scan(IN_USE, (prefix,), after, limit))
+        scan = self._run_scan(Scan(IN_USE, (prefix,), after, limit))
         return [self.lock(key) for key in scan.keys], scan.following
 
     def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
-        scan = self._scanned(Scan(closed_by(by), (prefix,), after, limit))
+        scan = self._run_scan(Scan(closed_by(by), (prefix,), after, limit))
         return [self.closure(key) for key in scan.keys], scan.following
 
-    def _scanned(self, scan: Scan) -> Scan:
+    def _run_scan(self, scan: Scan) -> Scan:
         while not scan.step(self.state):
             pass
         return scan

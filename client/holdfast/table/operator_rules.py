@@ -7,58 +7,69 @@ The contract of `rules.py` applies. The event log records the operator and the r
 from __future__ import annotations
 
 from holdfast import wire
-from holdfast.table.attempts import check_room
+from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint
-from holdfast.table.limits import FORCED_TOLD_MAX
+from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.records import Closure, Hold, Session
-from holdfast.table.refusals import forbidden, not_held, too_many
+from holdfast.table.refusals import forbidden, limit_reached, not_held
 from holdfast.table.rules import close_after, remove_session
-from holdfast.table.state import Out, State
-from holdfast.table.steps import Steps, begin
-from holdfast.table.table import closing, end_hold, holds_on, no_token_left, open_key, promote
-from holdfast.table.validation import check_complete, check_intervention
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import Steps, run_first_steps
+from holdfast.table.table import (
+    check_token_available,
+    close_key,
+    end_hold,
+    holds_on,
+    promote_waiters,
+    reopen_key,
+)
+from holdfast.table.validation import check_complete, check_operator_request
 
 
-def force_release(state: State, origin: Origin, operation: ForceRelease, out: Out) -> Steps | None:
+def force_release(
+    state: State, origin: Origin, operation: ForceRelease, out: OutcomeList
+) -> Steps | None:
     """Force-release the holds of a key, and issue a floor: a token above those holds and below all future grants."""
-    refusal = check_intervention(operation)
-    holds = [] if refusal is not None else _holds_meant(state, operation)
+    refusal = check_operator_request(operation)
+    holds = [] if refusal is not None else _select_holds_to_force(state, operation)
     if refusal is None and not holds:
-        out.append((origin, _forced_before(state, operation)))
+        out.append((origin, _replay_force_release(state, operation)))
         return None
-    if isinstance(operation, ForceReleaseWithin) and not _is_within(holds, operation.prefixes):
+    if isinstance(operation, ForceReleaseWithin) and not _are_keys_under_prefixes(
+        holds, operation.prefixes
+    ):
         refusal = refusal or forbidden()
-    refusal = refusal or no_token_left(state)
+    refusal = refusal or check_token_available(state)
     if refusal is not None:
         out.append((origin, refusal))
         return None
     floor = state.last_token = state.last_token + 1
     out.append((origin, ForceReleased(tuple([hold.token for hold in holds]), floor)))
-    return begin(_forcing(state, operation, holds, floor, out))
+    return run_first_steps(_force_release_steps(state, operation, holds, floor, out))
 
 
-def _forcing(
-    state: State, operation: ForceRelease, holds: list[Hold], floor: int, out: Out
+def _force_release_steps(
+    state: State, operation: ForceRelease, holds: list[Hold], floor: int, out: OutcomeList
 ) -> Steps:
     changed: dict[str, None] = {}
     for hold in holds:
         session = state.sessions[hold.session]
         end_hold(state, session, hold, "forced", floor, (operation.operator, operation.reason))
-        _tell(session, hold)
+        _record_forced_token(session, hold)
         yield from close_after(state, hold, "forced", changed, out)
         if session.implicit:
             remove_session(state, session, "forced")
         yield
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
-def _is_within(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
+def _are_keys_under_prefixes(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
     return all(key.startswith(prefixes) for hold in holds for key in hold.keys)
 
 
-def _holds_meant(state: State, operation: ForceRelease) -> list[Hold]:
+def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     """Return the holds that a force-release ends: all holds of the key, provided that the named token is among them.
 
     A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
@@ -73,7 +84,7 @@ def _holds_meant(state: State, operation: ForceRelease) -> list[Hold]:
     return [hold for hold in holds if hold is not named[0]] + named
 
 
-def _forced_before(state: State, operation: ForceRelease) -> ForceReleased | Refused:
+def _replay_force_release(state: State, operation: ForceRelease) -> ForceReleased | Refused:
     """Return the original floor for a retried force-release, or `not_held` if the request is not a retry.
 
     Time 0: token 17 is forced out, floor 18, and the answer is lost. Time 1: 19 is granted (and perhaps released). Time 2: the
@@ -90,16 +101,16 @@ def _forced_before(state: State, operation: ForceRelease) -> ForceReleased | Ref
     return not_held(previous.ended if previous is not None and previous.token == token else None)
 
 
-def _tell(session: Session, hold: Hold) -> None:
+def _record_forced_token(session: Session, hold: Hold) -> None:
     if session.forced is None:
         session.forced = []
     session.forced.append(hold.token)
-    del session.forced[:-FORCED_TOLD_MAX]
+    del session.forced[:-REPORTED_FORCED_TOKENS_MAX]
 
 
-def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps | None:
+def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) -> Steps | None:
     """Reopen a closed key and mark its last hold as resolved by an operator."""
-    refusal = check_intervention(operation)
+    refusal = check_operator_request(operation)
     if refusal is not None:
         out.append((origin, refusal))
         return None
@@ -112,32 +123,34 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: Out) -> Steps
     was_unclean = not is_recovering and state.history.resolve(key, token)
     out.append((origin, Resolved(is_closed or was_unclean)))
     if closure is not None and is_closed:
-        open_key(state, closure)
+        reopen_key(state, closure)
         if (closure.by, closure.ended) == ("in_doubt", "released"):
             keep_checkpoint(state, key, evictable=True)
     if not is_closed and not was_unclean:
         return None
     _log_resolution(state, operation, None if closure is None else closure.ended, None)
-    return promote(state, (key,), out)
+    return promote_waiters(state, (key,), out)
 
 
-def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out) -> Steps | None:
+def resolve_done(
+    state: State, origin: Origin, operation: ResolveDone, out: OutcomeList
+) -> Steps | None:
     """Mark a key as done with the result that an operator supplies, or correct the result of a key that is already done.
 
     The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
     """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.closures.get(key)
-    refusal = check_intervention(operation) or check_complete(operation)
+    refusal = check_operator_request(operation) or check_complete(operation)
     ended = _resolvable_ending(state, key, token)
     is_repeat = closure is not None and closure.result == result and closure.token >= token
     if refusal is None and ended is not None and not is_repeat:
-        refusal = _check_room_for_result(state, closure, result) or no_token_left(state)
+        refusal = _check_room_for_result(state, closure, result) or check_token_available(state)
     out.append((origin, refusal or Resolved(is_repeat or ended is not None)))
     if refusal is not None or ended is None or is_repeat:
         return None
     if closure is not None:
-        open_key(state, closure)
+        reopen_key(state, closure)
     state.history.resolve(key, token)
     drop_checkpoint(state, key)
     _log_resolution(state, operation, ended, wire.CONTEXT_DONE)
@@ -145,14 +158,14 @@ def resolve_done(state: State, origin: Origin, operation: ResolveDone, out: Out)
     digest = None if closure is None else closure.digest
     state.last_token += 1
     done = Closure(key, "done", state.last_token, "completed", deadline_ms, result, digest)
-    return begin(_close_done(state, done, out))
+    return run_first_steps(_close_key_as_done(state, done, out))
 
 
 def _resolvable_ending(state: State, key: str, token: int) -> Ended | None:
     """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
-    stands = state.standing.get(key)
-    if stands is not None:
-        return stands.ended if type(stands) is Closure and stands.token == token else None
+    occupant = state.standing.get(key)
+    if occupant is not None:
+        return occupant.ended if type(occupant) is Closure and occupant.token == token else None
     if not state.history.is_unfinished(key):
         return None
     previous = state.history.previous[key]
@@ -163,16 +176,18 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
     size, keys_max = len(result.encode()), state.limits.keys_held_max
     if closure is not None:
         has_record = closure.by == "done" or closure.digest is not None
-        return check_room(state, int(not has_record), size - len((closure.result or "").encode()))
+        return check_result_capacity(
+            state, int(not has_record), size - len((closure.result or "").encode())
+        )
     if len(state.standing) + state.tally.keys_waited >= keys_max:
-        return too_many("keys_held_max", keys_max, "keys held or waited for")
-    return check_room(state, 1, size)
+        return limit_reached("keys_held_max", keys_max, "keys held or waited for")
+    return check_result_capacity(state, 1, size)
 
 
-def _close_done(state: State, done: Closure, out: Out) -> Steps:
+def _close_key_as_done(state: State, done: Closure, out: OutcomeList) -> Steps:
     changed: dict[str, None] = {}
-    yield from closing(state, done, changed, out)
-    yield from promote(state, changed, out) or ()
+    yield from close_key(state, done, changed, out)
+    yield from promote_waiters(state, changed, out) or ()
 
 
 def _log_resolution(

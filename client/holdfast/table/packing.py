@@ -13,7 +13,7 @@ import msgspec
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Unreadable(ValueError):
+class MalformedData(ValueError):
     """The data is not valid msgpack or does not have the expected structure."""
 
 
@@ -30,23 +30,25 @@ def pack(value: object) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    """Decode exactly one msgpack value, or raise `Unreadable`."""
+    """Decode exactly one msgpack value, or raise `MalformedData`."""
     try:
-        return msgpack.unpackb(data, unicode_errors="surrogatepass", ext_hook=_no_extension)
+        return msgpack.unpackb(
+            data, unicode_errors="surrogatepass", ext_hook=_reject_extension_type
+        )
     except (msgpack.UnpackException, ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise Unreadable(f"invalid msgpack data: {error}") from error
+        raise MalformedData(f"invalid msgpack data: {error}") from error
 
 
-def stream(data: bytes) -> msgpack.Unpacker:
+def open_unpacker(data: bytes) -> msgpack.Unpacker:
     """Return an incremental msgpack decoder for `data`. Invalid input raises the msgpack library's own exceptions."""
     unpacker = msgpack.Unpacker(
         max_buffer_size=max(len(data), 1),
         unicode_errors="surrogatepass",
-        ext_hook=_no_extension,
+        ext_hook=_reject_extension_type,
     )
     unpacker.feed(data)
     return unpacker
 
 
-def _no_extension(code: int, _data: bytes) -> object:
-    raise Unreadable(f"unsupported msgpack extension type {code}")
+def _reject_extension_type(code: int, _data: bytes) -> object:
+    raise MalformedData(f"unsupported msgpack extension type {code}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from holdfast.table.limits import Quota
 from holdfast.table.outcomes import Refused
 from holdfast.table.records import Hold, Session, Waiter
-from holdfast.table.refusals import too_many
+from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 
 
@@ -23,37 +23,39 @@ def count_session(state: State, session: Session, by: int) -> None:
 def count_hold(state: State, hold: Hold, by: int) -> None:
     """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_holds[index] += by * _share(quota, hold.keys, hold.owner)
+        state.tally.quota_holds[index] += by * _count_matching_keys(quota, hold.keys, hold.owner)
 
 
 def count_waiter(state: State, waiter: Waiter, by: int) -> None:
     """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_waiters[index] += by * _share(quota, waiter.keys, waiter.owner)
+        state.tally.quota_waiters[index] += by * _count_matching_keys(
+            quota, waiter.keys, waiter.owner
+        )
 
 
-def counted_again(state: State) -> tuple[list[int], list[int], list[int]]:
+def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:
     """Recount the sessions, holds and waiters of each quota from the records, to verify the cached counts."""
     holds, waiters = state.holds.values(), state.waiters.values()
     sessions = [each for each in state.sessions.values() if not each.implicit]
     found = state.limits.quotas
     return (
         [sum(q.owner is not None and each.owner == q.owner for each in sessions) for q in found],
-        [sum(_share(q, each.keys, each.owner) for each in holds) for q in found],
-        [sum(_share(q, each.keys, each.owner) for each in waiters) for q in found],
+        [sum(_count_matching_keys(q, each.keys, each.owner) for each in holds) for q in found],
+        [sum(_count_matching_keys(q, each.keys, each.owner) for each in waiters) for q in found],
     )
 
 
-def no_more_sessions(state: State, owner: str | None) -> Refused | None:
+def check_session_quota(state: State, owner: str | None) -> Refused | None:
     """Return a refusal if another session of `owner` would exceed a quota, or None."""
     for quota, used in zip(state.limits.quotas, state.tally.quota_sessions, strict=True):
-        is_meant = quota.owner is not None and quota.owner == owner
-        if is_meant and quota.sessions is not None and used >= quota.sessions:
-            return too_many(f"quota.sessions:{quota.name}", quota.sessions, "sessions")
+        matches = quota.owner is not None and quota.owner == owner
+        if matches and quota.sessions is not None and used >= quota.sessions:
+            return limit_reached(f"quota.sessions:{quota.name}", quota.sessions, "sessions")
     return None
 
 
-def no_more_keys(
+def check_key_quota(
     state: State, keys: tuple[str, ...], owner: str | None, *, waiting: bool
 ) -> Refused | None:
     """Return a refusal if holding, or waiting for, these keys would exceed a quota, or None."""
@@ -61,14 +63,14 @@ def no_more_keys(
     used_by_quota = tally.quota_waiters if waiting else tally.quota_holds
     for quota, used in zip(state.limits.quotas, used_by_quota, strict=True):
         maximum = quota.waiters if waiting else quota.holds
-        share = _share(quota, keys, owner)
+        share = _count_matching_keys(quota, keys, owner)
         if maximum is not None and share and used + share > maximum:
             what = "waiters" if waiting else "holds"
-            return too_many(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
+            return limit_reached(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
     return None
 
 
-def _share(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:
+def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:
     """Return how many of `keys` count against a quota."""
     if quota.prefix is not None:
         return sum(key.startswith(quota.prefix) for key in keys)

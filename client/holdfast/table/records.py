@@ -90,7 +90,7 @@ class Waiter(Struct, eq=False, gc=False):
     scheduled_ms: int = 0
 
 
-class Request(Struct, eq=False, gc=False):
+class StoredRequest(Struct, eq=False, gc=False):
     """The stored outcome of an acquire, for answering retries. Exactly one of `waiter`, `hold` and `refused` is set.
 
     `fingerprint` is None if the request was cancelled before it arrived; any request with that id is then refused.
@@ -105,19 +105,19 @@ class Request(Struct, eq=False, gc=False):
     checkpoints: tuple[Note | None, ...] = ()
 
 
-def granted_request(fingerprint: Fingerprint | None, hold: Hold, granted: Granted) -> Request:
+def granted_request(fingerprint: Fingerprint | None, hold: Hold, granted: Granted) -> StoredRequest:
     """Build the stored outcome of a granted request, with the fields needed to answer a retry."""
-    told = (granted.previous, granted.previous_horizon, granted.checkpoints)
-    return Request(fingerprint, None, hold, None, *told)
+    details = (granted.previous, granted.previous_horizon, granted.checkpoints)
+    return StoredRequest(fingerprint, None, hold, None, *details)
 
 
-class RequestBook(Struct, eq=False):
+class RequestCache(Struct, eq=False):
     """The stored acquire outcomes of one session, by request id.
 
     `integer_ids` is sorted, so that acknowledged ids can be sliced off its front.
     """
 
-    by_id: dict[RequestId, Request] = {}
+    by_id: dict[RequestId, StoredRequest] = {}
     integer_ids: list[int] = []
     settled: int = -1
 
@@ -140,7 +140,7 @@ class Session(Struct, eq=False):
     scheduled_ms: int = 0
     holds: dict[int, Hold] = {}
     waiters: dict[int, Waiter] | None = None
-    requests: RequestBook | None = None
+    requests: RequestCache | None = None
     tasks: dict[str, int] | None = None
     forced: list[int] | None = None
 

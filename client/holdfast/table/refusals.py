@@ -15,7 +15,7 @@ def bad_request(field: str, detail: str) -> Refused:
     return Refused(Code.BAD_REQUEST, detail, field=field)
 
 
-def too_many(limit: str, maximum: int, what: str) -> Refused:
+def limit_reached(limit: str, maximum: int, what: str) -> Refused:
     """Build the refusal for a capacity limit that has been reached."""
     return Refused(Code.LIMIT_REACHED, f"the limit of {maximum} {what} is reached", limit=limit)
 

@@ -11,11 +11,18 @@ from bisect import bisect_left, bisect_right, insort
 
 from holdfast.table.operations import Acquire, Origin
 from holdfast.table.outcomes import Detached, Granted, Queued, Refused
-from holdfast.table.records import Fingerprint, Request, RequestBook, RequestId, Session, Waiter
-from holdfast.table.refusals import conflict, not_held, too_many, wait_ended
-from holdfast.table.state import Out, State
-from holdfast.table.steps import Steps, begin
-from holdfast.table.table import dequeue, fence_of, position_of, promote, remaining_of
+from holdfast.table.records import (
+    Fingerprint,
+    RequestCache,
+    RequestId,
+    Session,
+    StoredRequest,
+    Waiter,
+)
+from holdfast.table.refusals import conflict, limit_reached, not_held, wait_ended
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import Steps, run_first_steps
+from holdfast.table.table import dequeue, fence_of, promote_waiters, queue_position, remaining_of
 
 
 def fingerprint_of(operation: Acquire) -> Fingerprint:
@@ -23,54 +30,56 @@ def fingerprint_of(operation: Acquire) -> Fingerprint:
     return (operation.keys, operation.ttl_ms, operation.owner, operation.context, operation.terms)
 
 
-def remember(session: Session, request_id: RequestId, request: Request) -> None:
+def store_request(session: Session, request_id: RequestId, request: StoredRequest) -> None:
     """Store the outcome of a request in its session, for answering retries."""
-    book = session.requests
-    if book is None:
-        book = session.requests = RequestBook()
-    book.by_id[request_id] = request
+    cache = session.requests
+    if cache is None:
+        cache = session.requests = RequestCache()
+    cache.by_id[request_id] = request
     if isinstance(request_id, int):
-        ids = book.integer_ids
+        ids = cache.integer_ids
         if not ids or request_id > ids[-1]:
             ids.append(request_id)
         else:
             insort(ids, request_id)
 
 
-def forget(session: Session, request_id: RequestId) -> None:
+def delete_request(session: Session, request_id: RequestId) -> None:
     """Delete the stored outcome of a request, so that its id can be reused."""
-    book = session.requests
-    if book is None or book.by_id.pop(request_id, None) is None:
+    cache = session.requests
+    if cache is None or cache.by_id.pop(request_id, None) is None:
         return
     if isinstance(request_id, int):
-        del book.integer_ids[bisect_left(book.integer_ids, request_id)]
+        del cache.integer_ids[bisect_left(cache.integer_ids, request_id)]
 
 
-def is_settled(book: RequestBook, request_id: RequestId) -> bool:
+def is_settled(cache: RequestCache, request_id: RequestId) -> bool:
     """Return whether the client has acknowledged this request id, which may then never execute again."""
-    return isinstance(request_id, int) and request_id <= book.settled
+    return isinstance(request_id, int) and request_id <= cache.settled
 
 
-def no_room(state: State, book: RequestBook) -> Refused | None:
+def check_request_capacity(state: State, cache: RequestCache) -> Refused | None:
     """Return a refusal if the session cannot store another request outcome, or None."""
     maximum = state.limits.request_ids_per_session_max
-    if len(book.by_id) >= maximum:
-        return too_many("request_ids_per_session_max", maximum, "stored requests per session")
+    if len(cache.by_id) >= maximum:
+        return limit_reached("request_ids_per_session_max", maximum, "stored requests per session")
     return None
 
 
-def settle(state: State, session: Session, settled: int, out: Out) -> Steps | None:
+def delete_settled_requests(
+    state: State, session: Session, settled: int, out: OutcomeList
+) -> Steps | None:
     """Delete the stored outcomes of integer request ids up to `settled`, which the client has acknowledged.
 
     Requests that are still waiting are cancelled, since the client would never receive their grant.
     """
-    book = session.requests
-    if book is None:
-        book = session.requests = RequestBook()
-    if settled <= book.settled:
+    cache = session.requests
+    if cache is None:
+        cache = session.requests = RequestCache()
+    if settled <= cache.settled:
         return None
-    book.settled = settled
-    ids, by_id = book.integer_ids, book.by_id
+    cache.settled = settled
+    ids, by_id = cache.integer_ids, cache.by_id
     count = bisect_right(ids, settled)
     waiters = []
     for request_id in ids[:count]:
@@ -78,10 +87,14 @@ def settle(state: State, session: Session, settled: int, out: Out) -> Steps | No
         if waiter is not None:
             waiters.append(waiter)
     del ids[:count]
-    return begin(_giving_up(state, session, waiters, out)) if waiters else None
+    return (
+        run_first_steps(_cancel_settled_waiters(state, session, waiters, out)) if waiters else None
+    )
 
 
-def _giving_up(state: State, session: Session, waiters: list[Waiter], out: Out) -> Steps:
+def _cancel_settled_waiters(
+    state: State, session: Session, waiters: list[Waiter], out: OutcomeList
+) -> Steps:
     changed: dict[str, None] = {}
     for waiter in waiters:
         dequeue(state, waiter)
@@ -92,11 +105,16 @@ def _giving_up(state: State, session: Session, waiters: list[Waiter], out: Out) 
         )
         changed.update(dict.fromkeys(waiter.keys))
         yield
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
 def repeat(
-    state: State, origin: Origin, operation: Acquire, session: Session, request: Request, out: Out
+    state: State,
+    origin: Origin,
+    operation: Acquire,
+    session: Session,
+    request: StoredRequest,
+    out: OutcomeList,
 ) -> None:
     """Respond to a retried acquire with its stored outcome, or attach the retry to the queued waiter."""
     if request.fingerprint is not None and request.fingerprint != fingerprint_of(operation):
@@ -107,7 +125,7 @@ def repeat(
             )
         )
     elif request.waiter is not None:
-        _attach(state, request.waiter, origin, operation.wait_ms, out)
+        _reattach_waiter(state, request.waiter, origin, operation.wait_ms, out)
     elif request.hold is not None:
         hold = request.hold
         if hold.ended is not None:
@@ -131,11 +149,13 @@ def repeat(
         out.append((origin, request.refused))
 
 
-def _attach(state: State, waiter: Waiter, origin: Origin, wait_ms: int, out: Out) -> None:
+def _reattach_waiter(
+    state: State, waiter: Waiter, origin: Origin, wait_ms: int, out: OutcomeList
+) -> None:
     """Redirect a waiter's outcome to the newest retry, keeping its position in the queue."""
     out.append((waiter.attachment, Detached()))
     del state.attachments[waiter.attachment]
     waiter.attachment = origin
     state.attachments[origin] = waiter
     waiter.deadline_ms = max(waiter.deadline_ms, state.cluster_time_ms + wait_ms)
-    out.append((origin, Queued(position_of(state, waiter))))
+    out.append((origin, Queued(queue_position(state, waiter))))

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from holdfast.table import attempts, quotas
 from holdfast.table.closed_views import closed_view
-from holdfast.table.deadlocks import find_circle
-from holdfast.table.levels import ATTEMPTS, BOUNDED_REFUSALS
-from holdfast.table.limits import CIRCLE_TOLD_MAX, HOLDERS_TOLD_MAX
+from holdfast.table.deadlocks import find_deadlock_cycle
+from holdfast.table.levels import ATTEMPTS, BOUNDED_REFUSALS_LEVEL
+from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.operations import (
     Acquire,
     Barrier,
@@ -43,9 +43,9 @@ from holdfast.table.outcomes import (
 from holdfast.table.records import (
     Closure,
     Hold,
-    Request,
-    RequestBook,
+    RequestCache,
     Session,
+    StoredRequest,
     Waiter,
     granted_request,
 )
@@ -55,53 +55,58 @@ from holdfast.table.refusals import (
     conflict,
     deadlock,
     held,
+    limit_reached,
     no_such_session,
     not_held,
     session_ended,
-    too_many,
     wait_ended,
 )
 from holdfast.table.repeats import (
+    check_request_capacity,
+    delete_request,
+    delete_settled_requests,
     fingerprint_of,
-    forget,
     is_settled,
-    no_room,
-    remember,
     repeat,
-    settle,
+    store_request,
 )
-from holdfast.table.state import Out, State
-from holdfast.table.steps import Steps, begin
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
     check_grant,
-    closing,
+    check_token_available,
+    close_key,
+    current_semaphore_limit,
     dequeue,
     end_hold,
     enqueue,
     grant,
-    holders,
     is_open,
-    limit_in_use,
+    list_holders,
     longest_queue,
-    no_token_left,
-    open_key,
-    promote,
+    promote_waiters,
     refuse_waiter,
     remaining_of,
+    reopen_key,
 )
-from holdfast.table.validation import check_acquire, check_cancel, check_new_session, check_open
+from holdfast.table.validation import (
+    check_acquire,
+    check_cancel,
+    check_new_session,
+    check_open_session,
+)
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
 
 
-def open_session(state: State, origin: Origin, operation: OpenSession, out: Out) -> None:
+def open_session(state: State, origin: Origin, operation: OpenSession, out: OutcomeList) -> None:
     """Open a session, or confirm one that is already open with the same TTL."""
-    refusal = check_open(operation, state.limits)
+    refusal = check_open_session(operation, state.limits)
     session = state.sessions.get(operation.session)
     if refusal is None and session is None:
-        refusal = _no_new_session(state, operation.session)
+        refusal = _check_can_open_session(state, operation.session)
         if refusal is None and state.limits.quotas:
-            refusal = quotas.no_more_sessions(state, operation.owner)
+            refusal = quotas.check_session_quota(state, operation.owner)
     elif refusal is None and session is not None and session.implicit:
         refusal = conflict("session", "the id is in use by an implicit session; choose another")
     elif refusal is None and session is not None and session.ttl_ms != operation.ttl_ms:
@@ -121,18 +126,20 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Out)
     out.append((origin, opened))
 
 
-def renew_session(state: State, origin: Origin, operation: RenewSession, out: Out) -> None:
+def renew_session(state: State, origin: Origin, operation: RenewSession, out: OutcomeList) -> None:
     """Restart the lease of a session. The expiry heap picks up the later deadline lazily."""
     session = state.sessions.get(operation.session)
     if session is None:
-        out.append((origin, _absent(state, operation.session)))
+        out.append((origin, _refuse_missing_session(state, operation.session)))
         return
     if session.deadline_ms is not None:
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
     out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()))))
 
 
-def close_session(state: State, origin: Origin, operation: CloseSession, out: Out) -> Steps | None:
+def close_session(
+    state: State, origin: Origin, operation: CloseSession, out: OutcomeList
+) -> Steps | None:
     """Close a session and release its holds. Closing it again succeeds without effect."""
     session = state.sessions.get(operation.session)
     if session is not None:
@@ -140,15 +147,15 @@ def close_session(state: State, origin: Origin, operation: CloseSession, out: Ou
         out.append((origin, Closed(released)))
         if session.implicit and len(released) == 1 and not session.waiters:
             return _release_hold(state, session.holds[released[0]], out)
-        return begin(end_session(state, session, "released", out))
+        return run_first_steps(end_session(state, session, "released", out))
     if state.history.ended_sessions.get(operation.session) == "released":
         out.append((origin, Closed(())))
     else:
-        out.append((origin, _absent(state, operation.session)))
+        out.append((origin, _refuse_missing_session(state, operation.session)))
     return None
 
 
-def end_session(state: State, session: Session, ended: Ended, out: Out) -> Steps:
+def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) -> Steps:
     """End a session with its waiters and holds.
 
     Waiters are removed first, so that the freed keys are not granted to the same session. Holds end in token order.
@@ -164,7 +171,7 @@ def end_session(state: State, session: Session, ended: Ended, out: Out) -> Steps
         yield from close_after(state, hold, ended, changed, out)
         yield
     remove_session(state, session, ended)
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
 def close_after(
@@ -172,7 +179,7 @@ def close_after(
     hold: Hold,
     ended: Ended,
     changed: dict[str, None],
-    out: Out,
+    out: OutcomeList,
     outcome: ReleaseOutcome | None = None,
 ) -> Steps:
     """Close the keys of an ended hold if its `on_unclean` policy or its attempt requires that.
@@ -186,7 +193,7 @@ def close_after(
         if outcome != "unused":
             doubt = Closure(attempt.key, "in_doubt", hold.token, ended, None, None, attempt.digest)
         if doubt is not None and outcome != "no_effect":
-            yield from closing(state, doubt, changed, out)
+            yield from close_key(state, doubt, changed, out)
         return
     if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
         return
@@ -196,7 +203,7 @@ def close_after(
             closure = Closure(key, "delay", hold.token, ended, deadline_ms)
         else:
             closure = Closure(key, "in_doubt", hold.token, ended, None)
-        yield from closing(state, closure, changed, out)
+        yield from close_key(state, closure, changed, out)
 
 
 def remove_session(state: State, session: Session, ended: Ended) -> None:
@@ -207,12 +214,12 @@ def remove_session(state: State, session: Session, ended: Ended) -> None:
     state.history.session_ended(session.id, ended)
 
 
-def _absent(state: State, session: str) -> Refused:
+def _refuse_missing_session(state: State, session: str) -> Refused:
     ended = state.history.ended_sessions.get(session)
     return no_such_session() if ended is None else session_ended(ended)
 
 
-def _no_new_session(state: State, session: str) -> Refused | None:
+def _check_can_open_session(state: State, session: str) -> Refused | None:
     """Return a refusal if a session with this id cannot be opened, or None."""
     refusal = check_new_session(session)
     if refusal is not None:
@@ -220,55 +227,60 @@ def _no_new_session(state: State, session: str) -> Refused | None:
     if session in state.history.ended_sessions:
         return session_ended(state.history.ended_sessions[session])
     if len(state.sessions) >= state.limits.sessions_max:
-        return too_many("sessions_max", state.limits.sessions_max, "sessions")
+        return limit_reached("sessions_max", state.limits.sessions_max, "sessions")
     return None
 
 
 # --- acquire ----------------------------------------------------------------------------------------------------------
 
 
-def acquire(state: State, origin: Origin, operation: Acquire, out: Out) -> Steps | None:
+def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) -> Steps | None:
     """Validate an acquire, then replay its stored outcome or grant, queue or refuse it."""
     session = state.sessions.get(operation.session)
     refusal = check_acquire(operation, state.limits)
     if refusal is None and (session is None or operation.ttl_ms is not None):
-        refusal = _session_unfit(state, operation, session)
+        refusal = _check_acquire_session(state, operation, session)
     if refusal is not None:
         out.append((origin, refusal))
         return None
     if session is not None and operation.settled is not None:
-        steps = settle(state, session, operation.settled, out)
+        steps = delete_settled_requests(state, session, operation.settled, out)
         if steps is not None:
-            return _ask_after(steps, state, origin, operation, session, out)
-    _ask(state, origin, operation, session, out)
+            return _settle_then_acquire(steps, state, origin, operation, session, out)
+    _replay_or_acquire(state, origin, operation, session, out)
     return None
 
 
-def _ask_after(
-    steps: Steps, state: State, origin: Origin, operation: Acquire, session: Session, out: Out
+def _settle_then_acquire(
+    steps: Steps,
+    state: State,
+    origin: Origin,
+    operation: Acquire,
+    session: Session,
+    out: OutcomeList,
 ) -> Steps:
     """Finish deleting acknowledged requests, then process the acquire."""
     yield from steps
-    _ask(state, origin, operation, session, out)
+    _replay_or_acquire(state, origin, operation, session, out)
 
 
-def _ask(
-    state: State, origin: Origin, operation: Acquire, session: Session | None, out: Out
+def _replay_or_acquire(
+    state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
 ) -> None:
     request_id = operation.request_id
     refusal: Refused | None = None
     if session is not None:
-        book = session.requests
-        if request_id is not None and book is not None:
-            request = book.by_id.get(request_id)
+        cache = session.requests
+        if request_id is not None and cache is not None:
+            request = cache.by_id.get(request_id)
             if request is not None:
                 repeat(state, origin, operation, session, request, out)
                 return
-            if is_settled(book, request_id):
-                sentence = "the request id was already settled (acknowledged); use a higher one"
-                refusal = conflict("request_id", sentence)
-            elif len(book.by_id) >= state.limits.request_ids_per_session_max:
-                refusal = no_room(state, book)
+            if is_settled(cache, request_id):
+                detail = "the request id was already settled (acknowledged); use a higher one"
+                refusal = conflict("request_id", detail)
+            elif len(cache.by_id) >= state.limits.request_ids_per_session_max:
+                refusal = check_request_capacity(state, cache)
         if session.implicit:
             refusal = conflict(
                 "session", "an implicit session allows only one acquire; use a new id"
@@ -279,67 +291,71 @@ def _ask(
     refusal = _decide(state, origin, operation, session, out)
     if refusal is not None:
         if request_id is not None and session is not None:
-            request = Request(fingerprint_of(operation), refused=refusal)
-            remember(session, request_id, request)
+            request = StoredRequest(fingerprint_of(operation), refused=refusal)
+            store_request(session, request_id, request)
         out.append((origin, refusal))
 
 
-def _session_unfit(state: State, operation: Acquire, session: Session | None) -> Refused | None:
+def _check_acquire_session(
+    state: State, operation: Acquire, session: Session | None
+) -> Refused | None:
     """Return a refusal if an acquire cannot use the session that it names, or None.
 
     An acquire with `ttl_ms` must create its session or retry the request that did. Any other needs an open session.
     """
     if operation.ttl_ms is None:
-        return _absent(state, operation.session) if session is None else None
+        return _refuse_missing_session(state, operation.session) if session is None else None
     if session is None:
-        return _no_new_session(state, operation.session)
+        return _check_can_open_session(state, operation.session)
     if not session.implicit or operation.request_id is None:
         return conflict("session", "ttl_ms creates a new session, but this session id is in use")
     return None
 
 
 def _decide(
-    state: State, origin: Origin, operation: Acquire, session: Session | None, out: Out
+    state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
 ) -> Refused | None:
     """Grant or queue a new acquire request, or return its refusal."""
     keys, terms = operation.keys, operation.terms
     owner = operation.owner
     if owner is None and session is not None:
         owner = session.owner
-    may_have = is_open(state, keys, terms)
+    is_grantable = is_open(state, keys, terms)
     refusal = (
         check_grant(state, keys, terms)
-        if may_have
-        else _not_to_be_had(state, operation, session, owner)
+        if is_grantable
+        else _check_can_wait(state, operation, session, owner)
     )
     if refusal is None:
-        refusal = _no_capacity(state, keys, owner, may_have)
+        refusal = _check_capacity(state, keys, owner, is_grantable)
     if refusal is not None:
         return refusal
     if session is None:  # an implicit session; validation has ensured that ttl_ms is set
         session = Session(operation.session, operation.ttl_ms or 0, operation.owner, True, None)
         state.sessions[session.id] = session
     request_id = operation.request_id
-    if may_have:
+    if is_grantable:
         hold, granted = grant(state, session, operation, owner, 0)
         out.append((origin, granted))
         if request_id is not None:
             request = granted_request(fingerprint_of(operation), hold, granted)
-            remember(session, request_id, request)
+            store_request(session, request_id, request)
         return None
     waiter, position = enqueue(state, session, operation, owner, origin)
     out.append((origin, Queued(position)))
     if request_id is not None:
-        remember(session, request_id, Request(fingerprint_of(operation), waiter=waiter))
+        store_request(session, request_id, StoredRequest(fingerprint_of(operation), waiter=waiter))
     return None
 
 
-def _not_to_be_had(
+def _check_can_wait(
     state: State, operation: Acquire, session: Session | None, owner: str | None
 ) -> Refused | None:
     """Return the refusal of a request that cannot be granted now, or None if it may wait."""
     keys, terms = operation.keys, operation.terms
-    if terms.attempt is not None and (refusal := attempts.check_running(state, terms.attempt)):
+    if terms.attempt is not None and (
+        refusal := attempts.check_running_digest(state, terms.attempt)
+    ):
         return refusal
     delay: Closure | None = None
     for key in keys:
@@ -349,49 +365,51 @@ def _not_to_be_had(
                 return refusal
             if closure.by == "delay":
                 delay = delay or closure
-        is_in_use, limit = limit_in_use(state, key)
+        is_in_use, limit = current_semaphore_limit(state, key)
         if is_in_use and limit != terms.limit:
             return conflict(
                 "limit", f"the limit of this key is {limit or 'none'} while it is in use"
             )
     if operation.wait_ms == 0:
-        is_bounded = state.level >= BOUNDED_REFUSALS
-        found, more = holders(state, keys, HOLDERS_TOLD_MAX if is_bounded else None)
+        is_bounded = state.level >= BOUNDED_REFUSALS_LEVEL
+        found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)
         state.effort += len(found)
         if delay is not None and not found:
             return closed(closed_view(state, delay))
         return held(found, longest_queue(state, keys), more)
-    if session is not None and (circle := find_circle(state, session, operation, owner)):
+    if session is not None and (cycle := find_deadlock_cycle(state, session, operation, owner)):
         state.totals.deadlocks += 1
-        if state.level >= BOUNDED_REFUSALS and len(circle) > CIRCLE_TOLD_MAX:
-            circle = (*circle[: CIRCLE_TOLD_MAX - 1], circle[-1])  # keep the closing edge
-        return deadlock(circle)
+        if state.level >= BOUNDED_REFUSALS_LEVEL and len(cycle) > REPORTED_CYCLE_EDGES_MAX:
+            cycle = (*cycle[: REPORTED_CYCLE_EDGES_MAX - 1], cycle[-1])  # keep the closing edge
+        return deadlock(cycle)
     return None
 
 
-def _no_capacity(
-    state: State, keys: tuple[str, ...], owner: str | None, may_have: bool
+def _check_capacity(
+    state: State, keys: tuple[str, ...], owner: str | None, is_grantable: bool
 ) -> Refused | None:
     limits = state.limits
     if len(state.standing) + state.tally.keys_waited + len(keys) > limits.keys_held_max:
-        return too_many("keys_held_max", limits.keys_held_max, "keys held or waited for")
+        return limit_reached("keys_held_max", limits.keys_held_max, "keys held or waited for")
     if limits.quotas:
-        refusal = quotas.no_more_keys(state, keys, owner, waiting=not may_have)
+        refusal = quotas.check_key_quota(state, keys, owner, waiting=not is_grantable)
         if refusal is not None:
             return refusal
-    if may_have:
-        return no_token_left(state)
+    if is_grantable:
+        return check_token_available(state)
     if len(state.waiters) >= limits.waiters_max:
-        return too_many("waiters_max", limits.waiters_max, "waiters")
+        return limit_reached("waiters_max", limits.waiters_max, "waiters")
     if longest_queue(state, keys) >= limits.waiters_per_key_max:
-        return too_many("waiters_per_key_max", limits.waiters_per_key_max, "waiters for one key")
+        return limit_reached(
+            "waiters_per_key_max", limits.waiters_per_key_max, "waiters for one key"
+        )
     return None
 
 
 # --- release, cancel, withdraw ----------------------------------------------------------------------------------------
 
 
-def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps | None:
+def release(state: State, origin: Origin, operation: Release, out: OutcomeList) -> Steps | None:
     """Release a hold and grant its keys to waiters. A retried release gets the original response."""
     token = operation.token
     hold = state.holds.get(token)
@@ -400,7 +418,7 @@ def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps
         outcome = operation.outcome if type(operation) is ReleaseWithOutcome else None
         return _release_hold(state, hold, out, outcome)
     session, ended = state.history.endings.get(token, (None, None))
-    if _lets_go_of_forced(state, operation.session, token):
+    if _acknowledge_forced_token(state, operation.session, token):
         out.append((origin, not_held("forced")))
     elif session != operation.session:
         out.append((origin, not_held(None)))
@@ -411,7 +429,7 @@ def release(state: State, origin: Origin, operation: Release, out: Out) -> Steps
     return None
 
 
-def _lets_go_of_forced(state: State, session_id: str, token: int) -> bool:
+def _acknowledge_forced_token(state: State, session_id: str, token: int) -> bool:
     """Stop reporting a force-released token to its session, and return whether it was being reported.
 
     The session keeps the token until this call, even if the history has evicted the hold.
@@ -424,24 +442,26 @@ def _lets_go_of_forced(state: State, session_id: str, token: int) -> bool:
 
 
 def _release_hold(
-    state: State, hold: Hold, out: Out, outcome: ReleaseOutcome | None = None
+    state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None = None
 ) -> Steps | None:
     session = state.sessions[hold.session]
     end_hold(state, session, hold, "released", outcome=outcome)
     if session.implicit:
         remove_session(state, session, "released")
     if outcome is not None or hold.terms.attempt is not None:
-        return begin(_close_and_promote(state, hold, out, outcome))
-    return promote(state, hold.keys, out) if state.queues else None
+        return run_first_steps(_close_and_promote(state, hold, out, outcome))
+    return promote_waiters(state, hold.keys, out) if state.queues else None
 
 
-def _close_and_promote(state: State, hold: Hold, out: Out, outcome: ReleaseOutcome | None) -> Steps:
+def _close_and_promote(
+    state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None
+) -> Steps:
     changed: dict[str, None] = {}
     yield from close_after(state, hold, "released", changed, out, outcome)
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
-def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps | None:
+def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) -> Steps | None:
     """Cancel an acquire by request id, removing its waiter or releasing its hold.
 
     An unknown id is stored as cancelled: the acquire may still be in flight and must have no effect when it arrives.
@@ -449,17 +469,17 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps |
     session = state.sessions.get(operation.session)
     refusal = check_cancel(operation)
     if refusal is not None or session is None:
-        out.append((origin, refusal or _absent(state, operation.session)))
+        out.append((origin, refusal or _refuse_missing_session(state, operation.session)))
         return None
     request_id = operation.request_id
-    book = session.requests or RequestBook()
-    request = book.by_id.get(request_id)
+    cache = session.requests or RequestCache()
+    request = cache.by_id.get(request_id)
     if request is None:
-        is_over = is_settled(book, request_id)
-        refusal = None if is_over else no_room(state, book)
+        is_over = is_settled(cache, request_id)
+        refusal = None if is_over else check_request_capacity(state, cache)
         if refusal is None and not is_over:
             cancelled = wait_ended("cancelled by its client before it arrived")
-            remember(session, request_id, Request(None, refused=cancelled))
+            store_request(session, request_id, StoredRequest(None, refused=cancelled))
         out.append((origin, refusal or Cancelled(None)))
     elif request.waiter is not None:
         waiter, request.waiter = request.waiter, None
@@ -469,7 +489,7 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps |
         dequeue(state, waiter)
         if session.implicit:
             remove_session(state, session, "released")
-        return promote(state, waiter.keys, out)
+        return promote_waiters(state, waiter.keys, out)
     elif request.hold is not None and request.hold.ended is None:
         out.append((origin, Cancelled(request.hold.token)))
         return _release_hold(
@@ -480,34 +500,36 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: Out) -> Steps |
     return None
 
 
-def withdraw(state: State, origin: Origin, operation: Withdraw, out: Out) -> Steps | None:
+def withdraw(state: State, origin: Origin, operation: Withdraw, out: OutcomeList) -> Steps | None:
     """Remove the waiter of a disconnected caller, and grant any waiters that it blocked."""
     waiter = state.attachments.get(Origin(operation.node, operation.boot, operation.sequence))
     out.append((origin, Withdrawn(waiter is not None)))
     if waiter is None:
         return None
-    _take_out(state, waiter, out)
-    return promote(state, waiter.keys, out)
+    _withdraw_waiter(state, waiter, out)
+    return promote_waiters(state, waiter.keys, out)
 
 
-def _take_out(state: State, waiter: Waiter, out: Out) -> None:
+def _withdraw_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
     """Remove a disconnected caller's waiter and free its request id. A retry joins the end of the queue."""
     session = state.sessions[waiter.session]
     dequeue(state, waiter)
     if waiter.request_id is not None:
-        forget(session, waiter.request_id)
+        delete_request(session, waiter.request_id)
     if session.implicit:
         del state.sessions[session.id]
     out.append((waiter.attachment, Withdrawn(True)))
 
 
-def withdraw_everybody(state: State, out: Out) -> None:
+def withdraw_all_waiters(state: State, out: OutcomeList) -> None:
     """Remove all waiters without granting any, as when every caller has disconnected."""
     for waiter in list(state.waiters.values()):
-        _take_out(state, waiter, out)
+        _withdraw_waiter(state, waiter, out)
 
 
-def withdraw_older_boots(state: State, newer_boots: Sequence[Origin], out: Out) -> Steps:
+def withdraw_waiters_of_restarted_nodes(
+    state: State, newer_boots: Sequence[Origin], out: OutcomeList
+) -> Steps:
     """Remove the waiters that lost their connection in a node restart and have no request id to retry with.
 
     All of them are removed before any waiter is promoted. Time 0: two such waiters are in one queue, the first blocked by another
@@ -518,37 +540,37 @@ def withdraw_older_boots(state: State, newer_boots: Sequence[Origin], out: Out) 
     for waiter in list(state.waiters.values()):
         attachment = waiter.attachment
         if waiter.request_id is None and attachment.boot < boots.get(attachment.node, 0):
-            _take_out(state, waiter, out)
+            _withdraw_waiter(state, waiter, out)
             changed.update(dict.fromkeys(waiter.keys))
             yield
-    yield from promote(state, changed, out) or ()
+    yield from promote_waiters(state, changed, out) or ()
 
 
 # --- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def barrier(_state: State, origin: Origin, _operation: Barrier, out: Out) -> None:
+def pass_barrier(_state: State, origin: Origin, _operation: Barrier, out: OutcomeList) -> None:
     """Acknowledge a read barrier without changing the state."""
     out.append((origin, Passed()))
 
 
-def malformed(_state: State, origin: Origin, operation: Malformed, out: Out) -> None:
+def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: OutcomeList) -> None:
     """Refuse an operation that could not be decoded."""
     out.append((origin, bad_request("operation", operation.reason)))
 
 
-def expire(state: State, record: Session | Waiter | Closure, out: Out) -> Steps | None:
+def expire(state: State, record: Session | Waiter | Closure, out: OutcomeList) -> Steps | None:
     """Expire a session, time out a waiter, or reopen a closed key whose deadline has passed."""
     if type(record) is Session:
         state.totals.expired_sessions += 1
-        return begin(end_session(state, record, "expired", out))
+        return run_first_steps(end_session(state, record, "expired", out))
     if type(record) is Waiter:
         state.totals.wait_timeouts += 1
         refuse_waiter(state, record, wait_ended("waited in vain"), out)
-        return promote(state, record.keys, out)
-    open_key(state, record)
+        return promote_waiters(state, record.keys, out)
+    reopen_key(state, record)
     if record.by == "done":
         now_ms = state.cluster_time_ms
-        told = ("forgotten", now_ms, state.wall_ms, record.token, (record.key,))
-        state.event_log.append(told, 1)
-    return promote(state, (record.key,), out)
+        event = ("forgotten", now_ms, state.wall_ms, record.token, (record.key,))
+        state.event_log.append(event, 1)
+    return promote_waiters(state, (record.key,), out)

@@ -22,7 +22,7 @@ RECORDS_PER_STEP: Final = 4_096
 """Events read per scan step. This exceeds what a cluster writes between steps; any excess is read in the next step."""
 
 
-class Kind(NamedTuple):
+class KeyFilter(NamedTuple):
     """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches."""
 
     keys: Callable[[State], Collection[str]]
@@ -31,22 +31,22 @@ class Kind(NamedTuple):
 
 def is_in_use(state: State, key: str) -> bool:
     """Return whether a key is held or waited for."""
-    stands = state.standing.get(key)
-    return (stands is not None and type(stands) is not Closure) or key in state.queues
+    occupant = state.standing.get(key)
+    return (occupant is not None and type(occupant) is not Closure) or key in state.queues
 
 
-IN_USE: Final = Kind(lambda state: state.standing, is_in_use)
+IN_USE: Final = KeyFilter(lambda state: state.standing, is_in_use)
 """The listing filter for keys that are held or waited for."""
 
 
-def closed_by(by: ClosedBy | None) -> Kind:
+def closed_by(by: ClosedBy | None) -> KeyFilter:
     """Return the listing filter for keys closed `by` the given cause, or by any cause if None."""
 
     def has(state: State, key: str) -> bool:
         closure = state.closures.get(key)
         return closure is not None and by in (None, closure.by)
 
-    return Kind(lambda state: state.closures, has)
+    return KeyFilter(lambda state: state.closures, has)
 
 
 class Scan:
@@ -56,7 +56,9 @@ class Scan:
     may be shorter than `limit` without being the last. `prefixes` must be sorted and must not overlap.
     """
 
-    def __init__(self, kind: Kind, prefixes: Sequence[str], after: str | None, limit: int) -> None:
+    def __init__(
+        self, kind: KeyFilter, prefixes: Sequence[str], after: str | None, limit: int
+    ) -> None:
         self._kind = kind
         self._prefixes = prefixes
         self._after = after or ""
@@ -70,12 +72,12 @@ class Scan:
         if state is not self._state:
             self._begin(state)
         try:
-            is_up_to_date = self._follow(state)
+            is_up_to_date = self._collect_changed_keys(state)
         except NoLongerKept:
             self._state = None
             return False
         if self._rest:
-            self._take(state, self._rest[-KEYS_PER_STEP:])
+            self._collect_matches(state, self._rest[-KEYS_PER_STEP:])
             del self._rest[-KEYS_PER_STEP:]
             return False  # the page is made in a step of its own
         if not is_up_to_date:
@@ -90,21 +92,21 @@ class Scan:
         self._found: list[str] = []
         self._changed: set[str] = set()
 
-    def _follow(self, state: State) -> bool:
+    def _collect_changed_keys(self, state: State) -> bool:
         """Collect from the event log the keys that changed since the last step, and return whether the scan has caught up."""
         event_log = state.event_log
         if self._revision < event_log.last_revision:
             for record in event_log.read(self._revision, RECORDS_PER_STEP):
-                self._changed.update(filter(self._is_meant, record.keys))
+                self._changed.update(filter(self._is_in_range, record.keys))
                 self._revision = record.revision
         return self._revision == event_log.last_revision
 
-    def _take(self, state: State, keys: Iterable[str]) -> None:
+    def _collect_matches(self, state: State, keys: Iterable[str]) -> None:
         has = self._kind.has
-        found = [key for key in keys if self._is_meant(key) and has(state, key)]
+        found = [key for key in keys if self._is_in_range(key) and has(state, key)]
         self._found = sorted(self._found + found)[: self._limit + 1]
 
-    def _is_meant(self, key: str) -> bool:
+    def _is_in_range(self, key: str) -> bool:
         if key <= self._after:
             return False
         prefixes = self._prefixes
@@ -118,18 +120,22 @@ class Scan:
         found, limit, has = self._found, self._limit, self._kind.has
         # Beyond this key, the scan knows only the keys that changed.
         horizon = found[limit] if len(found) > limit else None
-        candidates = {*found, *self._changed, *filter(self._is_meant, _only_waited_for(state))}
-        there = sorted(
+        candidates = {
+            *found,
+            *self._changed,
+            *filter(self._is_in_range, _unheld_keys_with_waiters(state)),
+        }
+        present = sorted(
             key for key in candidates if (horizon is None or key <= horizon) and has(state, key)
         )
-        self.keys = there[:limit]
-        if len(there) > limit:
+        self.keys = present[:limit]
+        if len(present) > limit:
             self.following = self.keys[-1]
         else:
             self.following = horizon
 
 
-def _only_waited_for(state: State) -> Iterable[str]:
+def _unheld_keys_with_waiters(state: State) -> Iterable[str]:
     """Return the keys that have waiters but no holder, which the event log does not reveal.
 
     Such keys exist only while a multi-key request waits or a key is delayed.

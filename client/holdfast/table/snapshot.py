@@ -25,20 +25,20 @@ from holdfast.table.levels import KNOWN, LEVEL_MAX
 from holdfast.table.limits import Limits
 from holdfast.table.operations import PLAIN, Origin, Terms
 from holdfast.table.outcomes import Blocked, ClosedView, Ended, Holder, Note, Previous, Refused
-from holdfast.table.packing import pack, stream
+from holdfast.table.packing import open_unpacker, pack
 from holdfast.table.records import (
     Closure,
     Fingerprint,
     Hold,
     Phase,
-    Request,
-    RequestBook,
+    RequestCache,
     RequestId,
     Session,
+    StoredRequest,
     Waiter,
 )
 from holdfast.table.state import State
-from holdfast.table.table import fences_of, link_closure, link_hold, link_waiter
+from holdfast.table.table import fences_of, index_closure, index_hold, link_waiter
 
 LEVEL_1_VERSION: Final = 2
 """The snapshot version for format level 1. It has no level field, so that level 1 nodes can read it."""
@@ -82,7 +82,7 @@ def encode_state(state: State) -> bytes:
             ],
             [[node, boot, sequence] for node, (boot, sequence) in state.origins.last.items()],
             [_encode_session(session) for session in state.sessions.values()],
-            [_encode_living_hold(state, hold) for hold in state.holds.values()],
+            [_encode_active_hold(state, hold) for hold in state.holds.values()],
             [_encode_waiter(waiter) for waiter in state.waiters.values()],
             [_encode_requests(session) for session in state.sessions.values() if session.requests],
             [[key, *_encode_previous(previous)] for key, previous in history.previous.items()],
@@ -102,7 +102,7 @@ def encode_state(state: State) -> bytes:
 def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
     """Decode a snapshot in steps. The generator returns the state, and any step may raise `SnapshotUnreadable`."""
     try:
-        return (yield from _decode(_Sections(data), limits))
+        return (yield from _decode(_SectionReader(data), limits))
     except SnapshotUnreadable:
         raise
     except (
@@ -120,11 +120,11 @@ def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
         ) from error
 
 
-class _Sections:
+class _SectionReader:
     """A sequential reader of the sections of a snapshot."""
 
     def __init__(self, data: bytes) -> None:
-        self._stream = stream(data)
+        self._stream = open_unpacker(data)
         self._length = len(data)
         self._read = 0
         sections = self._stream.read_array_header()
@@ -139,7 +139,7 @@ class _Sections:
         if sections != 3 + len(_READERS):
             raise ValueError(f"unexpected number of snapshot sections: {sections}")
 
-    def whole(self) -> Any:
+    def read_section(self) -> Any:
         return self._stream.unpack()
 
     def items(self) -> Iterator[Any]:
@@ -148,19 +148,19 @@ class _Sections:
             self._read += 1
 
     @property
-    def step_is_over(self) -> bool:
+    def should_pause(self) -> bool:
         return self._read % STEP_ITEMS == 0
 
-    def end(self) -> None:
+    def check_fully_read(self) -> None:
         if self._stream.tell() != self._length:
             raise ValueError("trailing bytes after the snapshot")
 
 
-def _decode(sections: _Sections, limits: Limits) -> Generator[None, None, State]:
-    numbers, totals = sections.whole(), sections.whole()
+def _decode(sections: _SectionReader, limits: Limits) -> Generator[None, None, State]:
+    numbers, totals = sections.read_section(), sections.read_section()
     state = State(limits)
     if sections.version == VERSION:
-        state.level = _level(numbers.pop())
+        state.level = _check_format_level(numbers.pop())
     history, counted, event_log = state.history, state.totals, state.event_log
     state.cluster_time_ms, state.last_term, state.last_token = numbers[:3]
     state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:]
@@ -169,10 +169,10 @@ def _decode(sections: _Sections, limits: Limits) -> Generator[None, None, State]
     counted.forced_holds, counted.deadlocks = totals[5:]
     for read in _READERS:
         for item in sections.items():
-            if sections.step_is_over:
+            if sections.should_pause:
                 yield
             read(state, *item)
-    sections.end()
+    sections.check_fully_read()
     return state
 
 
@@ -202,14 +202,14 @@ def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
     The fences cannot be recomputed, because the hold that opened a shared phase may have ended.
     """
     hold = _decode_hold(*fields)
-    link_hold(state, state.sessions[hold.session], hold)
+    index_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
         phase = state.standing[key]
         if isinstance(phase, Phase):
             phase.fence = fence
 
 
-def _level(value: object) -> int:
+def _check_format_level(value: object) -> int:
     """Validate the format level of a snapshot before its remaining sections are interpreted."""
     if type(value) is not int or not 1 < value <= LEVEL_MAX:
         raise ValueError(f"level {value!r}")
@@ -231,8 +231,8 @@ def _read_waiter(
     since_ms: int,
     deadline_ms: int,
 ) -> None:
-    asked = (tuple(keys), owner, decode_terms(terms), context, request_id, Origin(*attachment))
-    waiter = Waiter(number, session, *asked, since_ms, deadline_ms)
+    fields = (tuple(keys), owner, decode_terms(terms), context, request_id, Origin(*attachment))
+    waiter = Waiter(number, session, *fields, since_ms, deadline_ms)
     link_waiter(state, state.sessions[session], waiter)
 
 
@@ -241,7 +241,7 @@ def _read_requests(state: State, session: str, settled: int, by_id: list[Any]) -
 
 
 def _read_previous(state: State, key: str, *fields: Any) -> None:
-    state.history.remember(key, Previous(*fields))
+    state.history.restore_previous(key, Previous(*fields))
 
 
 def _read_ending(state: State, token: int, session: str, ended: Ended, *forced: Any) -> None:
@@ -258,7 +258,7 @@ def _read_ended_session(state: State, session: str, ended: Ended) -> None:
 
 
 def _read_closure(state: State, *fields: Any) -> None:
-    link_closure(state, Closure(*fields))
+    index_closure(state, Closure(*fields))
 
 
 def _read_checkpoint(
@@ -324,7 +324,7 @@ def _encode_hold(hold: Hold) -> list[Any]:
     ]
 
 
-def _encode_living_hold(state: State, hold: Hold) -> list[Any]:
+def _encode_active_hold(state: State, hold: Hold) -> list[Any]:
     fences = () if hold.terms.mode == "exclusive" else fences_of(state, hold)
     return [fences, *_encode_hold(hold)]
 
@@ -389,15 +389,15 @@ def _encode_checkpoint(state: State, key: str) -> list[Any]:
 
 
 def _encode_requests(session: Session) -> list[Any]:
-    book = session.requests or RequestBook()
+    cache = session.requests or RequestCache()
     return [
         session.id,
-        book.settled,
-        [[request_id, *_encode_request(request)] for request_id, request in book.by_id.items()],
+        cache.settled,
+        [[request_id, *_encode_request(request)] for request_id, request in cache.by_id.items()],
     ]
 
 
-def _encode_request(request: Request) -> list[Any]:
+def _encode_request(request: StoredRequest) -> list[Any]:
     """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
     hold, refused = request.hold, request.refused
     return [
@@ -436,10 +436,10 @@ def _encode_refused(refused: Refused) -> list[Any]:
     ]
 
 
-def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestBook:
-    book = RequestBook(settled=settled)
+def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestCache:
+    cache = RequestCache(settled=settled)
     for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
-        request = Request(None, previous_horizon=horizon)
+        request = StoredRequest(None, previous_horizon=horizon)
         if fingerprint is not None:
             keys, ttl_ms, owner, context, terms = fingerprint
             request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_terms(terms))
@@ -467,6 +467,6 @@ def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestBoo
             None if before is None else Previous(*before) for before in previous
         )
         request.checkpoints = tuple(None if note is None else Note(*note) for note in notes)
-        book.by_id[request_id] = request
-    book.integer_ids = sorted(name for name in book.by_id if isinstance(name, int))
-    return book
+        cache.by_id[request_id] = request
+    cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))
+    return cache

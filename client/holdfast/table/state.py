@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from holdfast.table.deadlines import Deadlines
+from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
 from holdfast.table.history import History
 from holdfast.table.levels import LOWEST
@@ -18,7 +18,7 @@ from holdfast.table.origins import OriginBook
 from holdfast.table.outcomes import ClosedBy, Note, Outcome
 from holdfast.table.records import Closure, Hold, Phase, Queue, Session, Waiter
 
-Out = list[tuple[Origin, Outcome]]
+OutcomeList = list[tuple[Origin, Outcome]]
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +35,7 @@ class Totals:
 
 
 @dataclass(slots=True, eq=False)
-class Tally:
+class UsageCounts:
     """Cached usage counts for enforcing limits. Each can be recomputed from the records."""
 
     keys_waited: int = 0
@@ -106,12 +106,12 @@ class State:
         self.queues: dict[str, Queue] = {}
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}
-        self.deadlines = Deadlines(self.sessions, self.waiters, self.closures)
+        self.deadlines = DeadlineHeap(self.sessions, self.waiters, self.closures)
         self.history = History(limits)
         self.origins = OriginBook()
         self.totals = Totals()
         self.event_log = EventLog(limits.trail_blocks_max, limits.trail_bytes_max)
         count = len(limits.quotas)
-        self.tally = Tally(
+        self.tally = UsageCounts(
             quota_sessions=[0] * count, quota_holds=[0] * count, quota_waiters=[0] * count
         )

@@ -23,7 +23,7 @@ AT_ONCE: Final = 32
 """The number of steps that an operation runs before its first pause, about 0.2 ms."""
 
 
-def begin(steps: Steps) -> Steps | None:
+def run_first_steps(steps: Steps) -> Steps | None:
     """Run the first few steps immediately, and return the remaining steps or None if the work is finished."""
     for done, _ in enumerate(steps, 1):
         if done == AT_ONCE:
@@ -31,14 +31,14 @@ def begin(steps: Steps) -> Steps | None:
     return None
 
 
-def finish(steps: Steps | None) -> None:
+def run_all_steps(steps: Steps | None) -> None:
     """Run all remaining steps without pausing."""
     if steps is not None:
         for _ in steps:
             pass
 
 
-def already(state: State) -> Steps:
+def steps_for_spent_effort(state: State) -> Steps:
     """Return empty steps in proportion to the work just done without pausing, so that a caller that counts steps can pause."""
     pieces, state.effort = state.effort // LOOKS_PER_STEP, 0
     return repeat(None, pieces)

@@ -74,7 +74,7 @@ class SweptHeap(Generic[Item]):
         self.due += count
         if self.due < AT_A_TIME:
             return
-        looked_at, self.due = aside[-self.due :], 0
-        del aside[-len(looked_at) :]
-        for item in living(looked_at):
+        batch, self.due = aside[-self.due :], 0
+        del aside[-len(batch) :]
+        for item in living(batch):
             heappush(self.items, item)

@@ -6,7 +6,7 @@ for several keys cannot deadlock among themselves, and none overtakes another: a
 for it.
 
 After an exclusive grant its keys are held, and no other waiter can be granted. After a shared one the next head may join, so
-`promote` continues with that. Numbers in a queue only rise, so grants are made in the order of the log.
+`promote_waiters` continues with that. Numbers in a queue only rise, so grants are made in the order of the log.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Any
 from holdfast import wire
 from holdfast.table import attempts, quotas
 from holdfast.table.checkpoints import keep_checkpoint
-from holdfast.table.closed_views import unclean_view
-from holdfast.table.endings import has_failed, record_ending
+from holdfast.table.closed_views import view_of_unclean_key
+from holdfast.table.endings import has_failed, record_hold_end
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import Acquire, Origin, ReleaseOutcome, Terms
 from holdfast.table.outcomes import UNCLEAN, Ended, Granted, Holder, Note, Previous, Refused
 from holdfast.table.records import Closure, Hold, Phase, Session, Waiter, granted_request
-from holdfast.table.refusals import closed, too_many
-from holdfast.table.state import Out, State
-from holdfast.table.steps import AT_ONCE, Steps, begin
+from holdfast.table.refusals import closed, limit_reached
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.steps import AT_ONCE, Steps, run_first_steps
 
 
 def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
@@ -36,30 +36,30 @@ def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
     for key in keys:
         if key in queues:
             return False
-        stands = standing.get(key)
-        if stands is not None and not is_joinable(stands, terms):
+        occupant = standing.get(key)
+        if occupant is not None and not is_joinable(occupant, terms):
             return False
     return True
 
 
-def is_joinable(stands: Hold | Phase | Closure, terms: Terms) -> bool:
+def is_joinable(occupant: Hold | Phase | Closure, terms: Terms) -> bool:
     """Return whether a key that is not free admits the request: as one more shared hold, or to recover an attempt."""
-    if type(stands) is Closure:
-        return attempts.may_recover(stands, terms)
-    if type(stands) is not Phase or terms.mode != "shared" or stands.limit != terms.limit:
+    if type(occupant) is Closure:
+        return attempts.may_recover(occupant, terms)
+    if type(occupant) is not Phase or terms.mode != "shared" or occupant.limit != terms.limit:
         return False
-    return stands.limit is None or len(stands.holds) < stands.limit
+    return occupant.limit is None or len(occupant.holds) < occupant.limit
 
 
 def holds_on(state: State, key: str) -> Collection[Hold]:
     """Return the active holds of a key."""
-    stands = state.standing.get(key)
-    if type(stands) is Hold:
-        return (stands,)
-    return stands.holds.values() if type(stands) is Phase else ()
+    occupant = state.standing.get(key)
+    if type(occupant) is Hold:
+        return (occupant,)
+    return occupant.holds.values() if type(occupant) is Phase else ()
 
 
-def holders(
+def list_holders(
     state: State, keys: tuple[str, ...], count_max: int | None = None
 ) -> tuple[tuple[Holder, ...], int]:
     """Return views of up to `count_max` distinct holds of `keys`, and the number omitted.
@@ -95,11 +95,11 @@ def remaining_of(state: State, session: Session) -> int:
     return max(0, session.deadline_ms - state.cluster_time_ms)
 
 
-def limit_in_use(state: State, key: str) -> tuple[bool, int | None]:
+def current_semaphore_limit(state: State, key: str) -> tuple[bool, int | None]:
     """Return whether a key is held or waited for, and the semaphore limit that its current users gave."""
-    stands = state.standing.get(key)
-    if stands is not None and type(stands) is not Closure:
-        return True, stands.limit if type(stands) is Phase else None
+    occupant = state.standing.get(key)
+    if occupant is not None and type(occupant) is not Closure:
+        return True, occupant.limit if type(occupant) is Phase else None
     queue = state.queues.get(key)
     if queue is None:
         return False, None
@@ -109,10 +109,10 @@ def limit_in_use(state: State, key: str) -> tuple[bool, int | None]:
 # --- tokens and holds -------------------------------------------------------------------------------------------------
 
 
-def no_token_left(state: State) -> Refused | None:
+def check_token_available(state: State) -> Refused | None:
     """Return a refusal if the fencing tokens of this incarnation are exhausted, or None."""
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
-        return too_many("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
+        return limit_reached("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
     return None
 
 
@@ -133,13 +133,13 @@ def grant(
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
     recovering = None
     if terms.attempt is not None and (doubt := state.closures.get(keys[0])) is not None:
-        open_key(state, doubt)
+        reopen_key(state, doubt)
         hold.doubt, recovering = doubt, doubt.token
-    link_hold(state, session, hold)
+    index_hold(state, session, hold)
     mode, limit = terms.mode, terms.limit
     record = ("granted", now_ms, state.wall_ms, token, keys, owner, context, mode, limit, waited_ms)
     state.event_log.append(record, len(keys))
-    history, noted = state.history, state.checkpoints
+    history, checkpoints = state.history, state.checkpoints
     return hold, Granted(
         token,
         token if mode == "exclusive" else fence_of(state, hold),
@@ -149,14 +149,14 @@ def grant(
         session.deadline_ms - now_ms,
         tuple(map(history.previous.get, keys)),
         history.horizon,
-        _notes_on(noted, keys) if noted else (),
+        _checkpoints_of(checkpoints, keys) if checkpoints else (),
         limit,
         recovering,
     )
 
 
-def _notes_on(noted: dict[str, Note], keys: tuple[str, ...]) -> tuple[Note | None, ...]:
-    notes = tuple([noted.get(key) for key in keys])
+def _checkpoints_of(checkpoints: dict[str, Note], keys: tuple[str, ...]) -> tuple[Note | None, ...]:
+    notes = tuple([checkpoints.get(key) for key in keys])
     return notes if any(notes) else ()
 
 
@@ -176,7 +176,7 @@ def fences_of(state: State, hold: Hold) -> tuple[int, ...]:
     return tuple([phase.fence for phase in phases if type(phase) is Phase])
 
 
-def link_hold(state: State, session: Session, hold: Hold) -> None:
+def index_hold(state: State, session: Session, hold: Hold) -> None:
     """Index a hold by token, session, task and key."""
     token, context = hold.token, hold.context
     state.holds[token] = hold
@@ -208,14 +208,14 @@ def end_hold(
     hold: Hold,
     ended: Ended,
     floor: int | None = None,
-    said: tuple[str | None, ...] = (),
+    attribution: tuple[str | None, ...] = (),
     *,
     outcome: ReleaseOutcome | None = None,
     completed: tuple[str, ...] = (),
 ) -> None:
     """Free the keys of a hold and record how it ended. The caller then closes the keys or grants them to waiters.
 
-    `said` is the operator and reason of a force-release, `outcome` is what a release reported, and `completed` lists the done
+    `attribution` is the operator and reason of a force-release, `outcome` is what a release reported, and `completed` the done
     keys.
     """
     token, keys, context, terms = hold.token, hold.keys, hold.context, hold.terms
@@ -230,10 +230,10 @@ def end_hold(
             del tasks[context]
     standing = state.standing
     for key in keys:
-        stands = standing[key]
-        if type(stands) is Phase:
-            del stands.holds[token]
-            if stands.holds:
+        occupant = standing[key]
+        if type(occupant) is Phase:
+            del occupant.holds[token]
+            if occupant.holds:
                 continue
         del standing[key]
     if state.limits.quotas:
@@ -246,9 +246,9 @@ def end_hold(
     else:
         state.totals.releases += 1
     failed = has_failed(hold, ended, outcome)
-    record_ending(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
+    record_hold_end(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
     if failed:
-        said = (None, wire.REASON_FAILED)
+        attribution = (None, wire.REASON_FAILED)
     now_ms = state.cluster_time_ms
     record: tuple[Any, ...] = (
         "ended",
@@ -264,7 +264,7 @@ def end_hold(
         now_ms - hold.granted_ms,
         ended,
     )
-    state.event_log.append(record + said if said else record, len(keys))
+    state.event_log.append(record + attribution if attribution else record, len(keys))
 
 
 def _count_unclean(state: State, ended: Ended) -> None:
@@ -351,14 +351,14 @@ def longest_queue(state: State, keys: tuple[str, ...]) -> int:
     return longest
 
 
-def position_of(state: State, waiter: Waiter) -> int:
+def queue_position(state: State, waiter: Waiter) -> int:
     """Return the largest number of requests ahead of a waiter in any queue. This takes linear time; only retries need it."""
     return max(
         sum(1 for number in state.queues[key] if number < waiter.number) for key in waiter.keys
     )
 
 
-def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: Out) -> None:
+def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: OutcomeList) -> None:
     """Remove a waiter and send it a refusal. The caller promotes the waiters behind it."""
     dequeue(state, waiter)
     session = state.sessions[waiter.session]
@@ -370,12 +370,12 @@ def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: Out) -> N
     out.append((waiter.attachment, refusal))
 
 
-def promote(state: State, keys: Collection[str], out: Out) -> Steps | None:
+def promote_waiters(state: State, keys: Collection[str], out: OutcomeList) -> Steps | None:
     """Grant, in log order, the waiters of `keys` that are no longer blocked."""
-    return begin(_promoting(state, keys, out)) if state.queues else None
+    return run_first_steps(_promotion_steps(state, keys, out)) if state.queues else None
 
 
-def _promoting(state: State, keys: Collection[str], out: Out) -> Steps:
+def _promotion_steps(state: State, keys: Collection[str], out: OutcomeList) -> Steps:
     heads: list[int] = []
     if len(keys) < AT_ONCE:
         _push_heads(state, keys, heads)
@@ -386,7 +386,7 @@ def _promoting(state: State, keys: Collection[str], out: Out) -> Steps:
     while heads:
         yield
         waiter = state.waiters.get(heappop(heads))
-        if waiter is None or not _is_grantable(state, waiter) or no_token_left(state):
+        if waiter is None or not _is_grantable(state, waiter) or check_token_available(state):
             continue  # if tokens are exhausted, the waiter times out
         refusal = check_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
@@ -409,12 +409,12 @@ def check_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | 
     """Return why the terms of a request forbid its grant although its keys are open, or None."""
     if terms.attempt is not None:
         return attempts.check_reservation(state, terms.attempt)
-    if terms.require_clean and (key := unclean_key(state, keys)) is not None:
-        return closed(unclean_view(state, key))
+    if terms.require_clean and (key := find_unclean_key(state, keys)) is not None:
+        return closed(view_of_unclean_key(state, key))
     return None
 
 
-def unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
+def find_unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
     """Return the first of `keys` whose last hold ended uncleanly, or None."""
     return next((key for key in keys if state.history.is_unclean(key)), None)
 
@@ -429,15 +429,15 @@ def _is_grantable(state: State, waiter: Waiter) -> bool:
         return False
     number = waiter.number
     for key in waiter.keys:
-        stands = state.standing.get(key)
-        if stands is not None and not is_joinable(stands, waiter.terms):
+        occupant = state.standing.get(key)
+        if occupant is not None and not is_joinable(occupant, waiter.terms):
             return False
         if next(iter(state.queues[key])) != number:
             return False
     return True
 
 
-def grant_waiter(state: State, waiter: Waiter, out: Out) -> None:
+def grant_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
     """Turn a waiter into a holder and emit its grant."""
     dequeue(state, waiter)
     session = state.sessions[waiter.session]
@@ -453,16 +453,18 @@ def grant_waiter(state: State, waiter: Waiter, out: Out) -> None:
 # --- closed keys ------------------------------------------------------------------------------------------------------
 
 
-def closing(state: State, closure: Closure, changed: dict[str, None], out: Out) -> Steps:
+def close_key(state: State, closure: Closure, changed: dict[str, None], out: OutcomeList) -> Steps:
     """Close a key and refuse the waiters that cannot get it. Add their keys to `changed`, for the caller to promote."""
-    link_closure(state, closure)
+    index_closure(state, closure)
     if closure.by == "in_doubt":
         keep_checkpoint(state, closure.key, evictable=False)
     if closure.by != "delay":
         yield from refuse_waiters_of(state, closure, changed, out)
 
 
-def refuse_waiters_of(state: State, closure: Closure, changed: dict[str, None], out: Out) -> Steps:
+def refuse_waiters_of(
+    state: State, closure: Closure, changed: dict[str, None], out: OutcomeList
+) -> Steps:
     """Refuse the waiters of a closed key, except those that may recover it, and add their keys to `changed`."""
     for waiter in list(state.queues.get(closure.key, {}).values()):
         refusal = attempts.check_closure(state, closure, waiter.terms)
@@ -472,7 +474,7 @@ def refuse_waiters_of(state: State, closure: Closure, changed: dict[str, None], 
         yield
 
 
-def link_closure(state: State, closure: Closure) -> None:
+def index_closure(state: State, closure: Closure) -> None:
     """Record a key as closed, and update the deadlines and usage counts."""
     state.standing[closure.key] = closure
     state.closures[closure.key] = closure
@@ -485,7 +487,7 @@ def link_closure(state: State, closure: Closure) -> None:
         state.tally.attempts_in_doubt += 1
 
 
-def open_key(state: State, closure: Closure) -> None:
+def reopen_key(state: State, closure: Closure) -> None:
     """Reopen a closed key. The caller promotes its waiters."""
     del state.standing[closure.key]
     del state.closures[closure.key]

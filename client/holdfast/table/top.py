@@ -17,7 +17,7 @@ from holdfast.table.scanning import is_in_use
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
-By = Literal["waiters", "held"]
+RankBy = Literal["waiters", "held"]
 
 RECORDS_PER_STEP: Final = 8_000
 """Records examined per search step, which takes two to three milliseconds."""
@@ -43,20 +43,20 @@ class _Search:
         if state is not self._state:
             self._state, self.found = state, {}
             # Most searches end here, without a copy of the records.
-            if self._take(state, islice(self._records(state), self._per_step)):
+            if self._collect_names(state, islice(self._records(state), self._per_step)):
                 return True
             self._rest = iter(list(self._records(state)))
             return False
-        return self._take(state, islice(self._rest, self._per_step))
+        return self._collect_names(state, islice(self._rest, self._per_step))
 
-    def _take(self, state: State, records: Iterator[_Record]) -> bool:
-        looked_at = 0
+    def _collect_names(self, state: State, records: Iterator[_Record]) -> bool:
+        visited = 0
         for record in records:
-            looked_at += 1
+            visited += 1
             self.found.update(dict.fromkeys(self._names(state, record)))
             if len(self.found) >= self._limit:
                 return True
-        return looked_at < self._per_step
+        return visited < self._per_step
 
     def _records(self, state: State) -> Iterator[_Record]:
         raise NotImplementedError
@@ -72,7 +72,7 @@ class TopKeys(_Search):
     """
 
     def __init__(
-        self, by: By, prefixes: Sequence[str], limit: int, per_step: int = RECORDS_PER_STEP
+        self, by: RankBy, prefixes: Sequence[str], limit: int, per_step: int = RECORDS_PER_STEP
     ) -> None:
         super().__init__(limit, per_step)
         self._by = by
@@ -89,19 +89,19 @@ class TopKeys(_Search):
             return False
         keys = (key for *_, key in self._longest)
         # Some may have been released since the first step.
-        there = dict.fromkeys(key for key in chain(keys, self.found) if is_in_use(state, key))
-        self.keys = list(there)[: self._limit]
+        present = dict.fromkeys(key for key in chain(keys, self.found) if is_in_use(state, key))
+        self.keys = list(present)[: self._limit]
         return True
 
     def _has_ranked_queues(self, state: State) -> bool:
         if self._queues is None:
             self._queues = list(state.queues.items())
-        some = self._queues[-self._per_step :]
+        batch = self._queues[-self._per_step :]
         del self._queues[-self._per_step :]
         lengths = (
             # Break ties in favor of the queue with the older first request.
             (len(queue), -next(iter(queue), 0), key)
-            for key, queue in some
+            for key, queue in batch
             if key.startswith(self._prefixes)
         )
         self._longest = nlargest(self._limit, chain(self._longest, lengths))
@@ -119,10 +119,10 @@ class TopSessions(_Search):
     """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest."""
 
     def __init__(
-        self, is_meant: Callable[[Session], bool], limit: int, per_step: int = RECORDS_PER_STEP
+        self, matches: Callable[[Session], bool], limit: int, per_step: int = RECORDS_PER_STEP
     ) -> None:
         super().__init__(limit, per_step)
-        self._is_meant = is_meant
+        self._matches = matches
 
     def _records(self, state: State) -> Iterator[_Record]:
         return chain(state.holds.values(), state.waiters.values(), state.sessions.values())
@@ -130,7 +130,7 @@ class TopSessions(_Search):
     def _names(self, state: State, record: _Record) -> Iterator[str]:
         name = record.id if type(record) is Session else record.session
         session = state.sessions.get(name)
-        if session is not None and name not in self.found and self._is_meant(session):
+        if session is not None and name not in self.found and self._matches(session):
             yield name
 
 

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from holdfast import wire
-from holdfast.table.limits import KEY_CHARS_SURELY_SHORT, Limits
+from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, Limits
 from holdfast.table.operations import (
     PLAIN,
     Acquire,
@@ -25,16 +25,16 @@ from holdfast.table.operations import (
 from holdfast.table.outcomes import Refused
 from holdfast.table.refusals import bad_request
 
-CONTEXT_CHARS_SURELY_SHORT: Final = wire.CONTEXT_BYTES_MAX // 4
+CONTEXT_CHARS_WITHIN_BYTE_LIMIT: Final = wire.CONTEXT_BYTES_MAX // 4
 """The context length in characters that always fits the UTF-8 byte limit, at four bytes per character."""
 
-OWNER_CHARS_SURELY_SHORT: Final = wire.OWNER_BYTES_MAX // 4
+OWNER_CHARS_WITHIN_BYTE_LIMIT: Final = wire.OWNER_BYTES_MAX // 4
 
 FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """A pattern for control characters and lone surrogates. Printable text has neither and can skip this check."""
 
 
-def check_open(operation: OpenSession, limits: Limits) -> Refused | None:
+def check_open_session(operation: OpenSession, limits: Limits) -> Refused | None:
     """Return a refusal if the TTL or owner of a new session is invalid, or None."""
     return _check_ttl(operation.ttl_ms, limits) or _check_text(
         "owner", operation.owner, wire.OWNER_BYTES_MAX
@@ -48,7 +48,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     if not 0 < count <= limits.keys_per_acquire_max:
         return bad_request("keys", f"expected 1 to {limits.keys_per_acquire_max} keys, not {count}")
     for key in keys:
-        is_plain = 0 < len(key) <= KEY_CHARS_SURELY_SHORT and key.isprintable()
+        is_plain = 0 < len(key) <= KEY_CHARS_WITHIN_BYTE_LIMIT and key.isprintable()
         if not is_plain and (refusal := check_key(key)):
             return refusal
     if count > 1 and len(set(keys)) != count:
@@ -74,7 +74,9 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     ):
         return refusal
     context = operation.context
-    if context is None or (len(context) <= CONTEXT_CHARS_SURELY_SHORT and context.isprintable()):
+    if context is None or (
+        len(context) <= CONTEXT_CHARS_WITHIN_BYTE_LIMIT and context.isprintable()
+    ):
         return None
     return _check_text("context", context, wire.CONTEXT_BYTES_MAX)
 
@@ -120,7 +122,7 @@ def check_checkpoint(operation: Checkpoint) -> Refused | None:
     return _check_value("value", operation.value, wire.CHECKPOINT_BYTES_MAX)
 
 
-def check_intervention(operation: ForceRelease | Resolve) -> Refused | None:
+def check_operator_request(operation: ForceRelease | Resolve) -> Refused | None:
     """Return a refusal unless an operator's request has a valid key, reason and operator name."""
     if refusal := check_key(operation.key):
         return refusal
@@ -146,7 +148,7 @@ def check_key(key: str) -> Refused | None:
         return bad_request("keys", "a key is empty")
     if FORBIDDEN_CHARACTERS.search(key):
         return bad_request("keys", "a key contains a control character")
-    if len(key) > KEY_CHARS_SURELY_SHORT and len(key.encode()) > wire.KEY_BYTES_MAX:
+    if len(key) > KEY_CHARS_WITHIN_BYTE_LIMIT and len(key.encode()) > wire.KEY_BYTES_MAX:
         return bad_request("keys", f"a key is longer than {wire.KEY_BYTES_MAX} bytes")
     return None
 

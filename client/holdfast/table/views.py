@@ -13,7 +13,7 @@ from holdfast.table.deadlocks import holds_before
 from holdfast.table.outcomes import Blocker, Durations, Explanation, LockView, WaiterView
 from holdfast.table.records import Queue, Waiter
 from holdfast.table.state import State
-from holdfast.table.table import holders
+from holdfast.table.table import list_holders
 
 WAITERS_EXPLAINED_MAX: Final = 100
 """The maximum number of waiters whose blockers are reported. Later waiters have the same blockers."""
@@ -23,13 +23,13 @@ BLOCKERS_MAX: Final = 100
 """The maximum number of blocking holds reported per waiter."""
 
 
-_NOBODY: Final = Queue()
+_EMPTY_QUEUE: Final = Queue()
 
 
 def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
     """Return the state of one key, listing at most `shown_max` holders and waiters each."""
-    closure, queue = state.closures.get(key), state.queues.get(key, _NOBODY)
-    found, more = holders(state, (key,), shown_max)
+    closure, queue = state.closures.get(key), state.queues.get(key, _EMPTY_QUEUE)
+    found, more = list_holders(state, (key,), shown_max)
     waiters = [_waiter_view(state, each) for each in islice(queue.values(), shown_max)]
     return LockView(
         key,

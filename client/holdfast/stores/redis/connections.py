@@ -3,7 +3,7 @@
 Invariants:
 * The retries of the library are switched off. The client decides what may be retried, under the request id.
 * A connection with any error is closed: a response may still arrive on it, and another server may have taken over.
-* An error is definite only if Redis finds it before a script, or at its first write (`CAUSES` lists these). Any other error may
+* An error is definite only if Redis finds it before a script, or at its first write (`REJECTION_CAUSES`). Any other error may
   come after a write, so the effect of the script is unknown.
 """
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CONNECT_SECONDS: Final = 2.0
-ANSWER_SECONDS: Final = 5.0
+RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 """The Redis response timeout. Scripts take microseconds, so reaching it means a frozen or unreachable server."""
 CONNECTIONS_MAX: Final = 64
 """The maximum number of Redis connections per client. More would only queue inside the server."""
 
-CAUSES: Final[Mapping[str, str]] = {
+REJECTION_CAUSES: Final[Mapping[str, str]] = {
     # Found at a script's first write, and at no later one: `scriptVerifyWriteCommandAllow` and `scriptVerifyOOM` of Redis 7 and
     # later; before that the role, the disk and the memory are judged once for a script.
     "READONLY": "Redis is a read-only replica; use the address of the primary",
@@ -48,13 +48,17 @@ CAUSES: Final[Mapping[str, str]] = {
     "CROSSSLOT": "Redis does not map keys with the same hash tag to one slot",
 }
 """The explanation of each Redis error code that guarantees that a script had no effect."""
-NO_CREDENTIAL: Final = frozenset({"NOAUTH", "WRONGPASS"})
-NO_RIGHT: Final = "NOPERM"
-REFUSED: Final = "ERR"
+AUTH_ERROR_CODES: Final = frozenset({"NOAUTH", "WRONGPASS"})
+PERMISSION_ERROR_CODE: Final = "NOPERM"
+GENERIC_ERROR_CODE: Final = "ERR"
 """The code for any other Redis error at a script's first write."""
 
-_CODE: Final = re.compile(r"\b(" + "|".join((*CAUSES, *sorted(NO_CREDENTIAL), NO_RIGHT)) + r")\b")
-_NO_RIGHT: Final = re.compile(r"\bACL\b|user executing the script")
+_CODE: Final = re.compile(
+    r"\b("
+    + "|".join((*REJECTION_CAUSES, *sorted(AUTH_ERROR_CODES), PERMISSION_ERROR_CODE))
+    + r")\b"
+)
+_PERMISSION_ERROR: Final = re.compile(r"\bACL\b|user executing the script")
 _CODES_BY_TYPE: Final[Mapping[type[exceptions.RedisError], str]] = {
     exceptions.ReadOnlyError: "READONLY",
     exceptions.OutOfMemoryError: "OOM",
@@ -72,16 +76,16 @@ _CODES_BY_TYPE: Final[Mapping[type[exceptions.RedisError], str]] = {
 """The Redis error code of each redis-py exception type, since the library strips the code from their messages."""
 
 
-class TurnedDown(Exception):
+class CommandRejected(Exception):
     """Redis rejected a command without executing it. `code` is the Redis error code."""
 
-    def __init__(self, code: str, told: str) -> None:
-        super().__init__(told)
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.told = told
+        self.message = message
 
 
-def pool_of(url: str) -> ConnectionPool:
+def create_pool(url: str) -> ConnectionPool:
     """Create a lazy Redis connection pool. Settings in the URL override the defaults."""
     settings: dict[str, Any] = {}
     if url.startswith("rediss:"):
@@ -91,7 +95,7 @@ def pool_of(url: str) -> ConnectionPool:
         url,
         max_connections=CONNECTIONS_MAX,
         socket_connect_timeout=CONNECT_SECONDS,
-        socket_timeout=ANSWER_SECONDS,
+        socket_timeout=RESPONSE_TIMEOUT_SECONDS,
         retry=Retry(NoBackoff(), 0),
         decode_responses=True,
         **settings,
@@ -99,11 +103,11 @@ def pool_of(url: str) -> ConnectionPool:
     return pool
 
 
-async def connected(pool: ConnectionPool) -> Any:
+async def get_connection(pool: ConnectionPool) -> Any:
     """Take a ready connection from the pool. The caller returns it with `pool.release`.
 
     This avoids `get_connection`, which needs a command name before redis-py 5.3 and warns about one afterwards, and which
-    reuses a connection that was cancelled during login. It raises `TurnedDown` or the library's errors.
+    reuses a connection that was cancelled during login. It raises `CommandRejected` or the library's errors.
     """
     connection = pool.get_available_connection()  # type: ignore[no-untyped-call]
     try:
@@ -112,34 +116,39 @@ async def connected(pool: ConnectionPool) -> Any:
         await connection.disconnect(nowait=True)
         await pool.release(connection)
         if isinstance(error, exceptions.RedisError) and (code := _code_of(error)):
-            raise TurnedDown(code, str(error)) from error
+            raise CommandRejected(code, str(error)) from error
         raise
     return connection
 
 
-def not_reached(shown: str, error: Exception) -> NotSent:
+def unreachable_error(shown: str, error: Exception) -> NotSent:
     """Build the `NotSent` error for a failed connection. A rejected certificate makes the error permanent."""
     causes: list[BaseException] = [error]
-    while (behind := causes[-1].__cause__ or causes[-1].__context__) is not None:
-        causes.append(behind)
+    while (cause := causes[-1].__cause__ or causes[-1].__context__) is not None:
+        causes.append(cause)
     is_lasting = any(isinstance(each, ssl.SSLCertVerificationError) for each in causes)
     return NotSent(f"{shown} cannot be reached: {error}", is_lasting=is_lasting)
 
 
-def turned_down(error: exceptions.RedisError) -> TurnedDown | None:
+def classify_script_error(error: exceptions.RedisError) -> CommandRejected | None:
     """Return a definite rejection for a script's error, or None if the script may already have written."""
     if "user_script" in str(error) or "script:" in str(error):
         return None
     code = _code_of(error)
-    return None if code is None else TurnedDown(code, str(error))
+    return None if code is None else CommandRejected(code, str(error))
 
 
-def at_first_write(told: str) -> TurnedDown:
+def parse_first_write_error(message: str) -> CommandRejected:
     """Parse the error of a script's first write, which guarantees that the script had no effect."""
-    found = _CODE.search(told)
+    found = _CODE.search(message)
     if found is None:
-        return TurnedDown(NO_RIGHT if _NO_RIGHT.search(told) else REFUSED, told.strip())
-    return TurnedDown(found[1], told[found.start() :].strip())  # drop the line number prefix
+        return CommandRejected(
+            PERMISSION_ERROR_CODE if _PERMISSION_ERROR.search(message) else GENERIC_ERROR_CODE,
+            message.strip(),
+        )
+    return CommandRejected(
+        found[1], message[found.start() :].strip()
+    )  # drop the line number prefix
 
 
 def _code_of(error: exceptions.RedisError) -> str | None:

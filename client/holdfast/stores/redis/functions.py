@@ -16,12 +16,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
+from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 
 PREFIX: Final = "{holdfast}:"
 """The prefix of all Redis keys. Its hash tag puts them in one slot, so that scripts also work on a Redis Cluster."""
-EXPIRIES_A_SCRIPT: Final = 16
+EXPIRIES_PER_SCRIPT: Final = 16
 """The maximum number of expired sessions that one script cleans up, which spreads a mass expiry over many calls."""
 
 _FIRST_WRITE: Final = """
@@ -32,14 +32,14 @@ local function refusal_of(...)
   return type(answer) == 'table' and answer.err or nil
 end
 """
-FREES: Final = (
+WRITE_PROBE: Final = (
     _FIRST_WRITE
     + """
 local refused = refusal_of('DEL', P .. 'nothing')
 if refused then return cjson.encode({refused = refused}) end
 """
 )
-ADDS: Final = (
+WRITE_AND_MEMORY_PROBE: Final = (
     _FIRST_WRITE
     + """
 -- When memory is full, only new sessions and requests are refused.
@@ -134,7 +134,7 @@ local function end_hold(sid, token, ended)
       end
     end
   end
-  while call('ZCARD', P .. 'ended') > {PREVIOUS_REMEMBERED} do
+  while call('ZCARD', P .. 'ended') > {PREVIOUS_HOLDS_RETAINED} do
     local oldest = call('ZPOPMIN', P .. 'ended')
     call('DEL', P .. 'k:' .. oldest[1])
     call('SET', P .. 'horizon', oldest[2])
@@ -154,7 +154,7 @@ local function end_session(sid, ended)
   call('DEL', P .. 's:' .. sid, P .. 'sh:' .. sid, P .. 'sr:' .. sid, P .. 'sw:' .. sid, P .. 'r:' .. sid)
   call('SET', P .. 'es:' .. sid, ended)
   call('ZADD', P .. 'es', text(now + {ENDED_SESSION_SECONDS * 1000}), sid)
-  for _, old in ipairs(call('ZRANGEBYSCORE', P .. 'es', '-inf', text(now), 'LIMIT', 0, {2 * EXPIRIES_A_SCRIPT})) do
+  for _, old in ipairs(call('ZRANGEBYSCORE', P .. 'es', '-inf', text(now), 'LIMIT', 0, {2 * EXPIRIES_PER_SCRIPT})) do
     call('DEL', P .. 'es:' .. old)
     call('ZREM', P .. 'es', old)
   end
@@ -171,7 +171,7 @@ local function left_of(sid)
   end
   return tonumber(deadline) - now
 end
-for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', 0, {EXPIRIES_A_SCRIPT})) do
+for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', 0, {EXPIRIES_PER_SCRIPT})) do
   end_session(sid, 'expired')
 end
 -- Return the holder of a key or nil, and the key's row.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from redis.exceptions import RedisError
 
-from holdfast.stores.redis.connections import TurnedDown, connected, pool_of
+from holdfast.stores.redis.connections import CommandRejected, create_pool, get_connection
 
 if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool
@@ -17,25 +17,25 @@ VERSION: Final = "holdfast_version:"
 
 async def version_behind(url: str) -> str | None:
     """Return the Holdfast version at a Redis URL, or None for a real Redis. Raise `ConnectionError` if unreachable."""
-    pool = pool_of(url)
+    pool = create_pool(url)
     try:
         return await _version(pool)
-    except (TurnedDown, RedisError, OSError) as error:
+    except (CommandRejected, RedisError, OSError) as error:
         raise ConnectionError(str(error)) from error
     finally:
         await pool.disconnect()
 
 
-async def is_port_of_a_cluster(pool: ConnectionPool) -> bool:
+async def is_holdfast_redis_port(pool: ConnectionPool) -> bool:
     """Return whether the server responds as the Redis-compatible port of a Holdfast node."""
     try:
         return await _version(pool) is not None
-    except (TurnedDown, RedisError, OSError):
+    except (CommandRejected, RedisError, OSError):
         return False
 
 
 async def _version(pool: ConnectionPool) -> str | None:
-    connection = await connected(pool)
+    connection = await get_connection(pool)
     try:
         await connection.send_command("INFO", "server")
         info = str(await connection.read_response())

@@ -30,14 +30,19 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.stores.base import (
-    OTHER_BODY,
     RELEASES_REMEMBERED,
+    REQUEST_ID_REUSED_MESSAGE,
+    REQUEST_ID_SETTLED_MESSAGE,
     REQUESTS_REMEMBERED_MAX,
-    SETTLED,
     WAITERS_SHOWN_MAX,
 )
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
-from holdfast.stores.redis.functions import ADDS, FREES, FUNCTIONS, NEXT_FENCE
+from holdfast.stores.redis.functions import (
+    FUNCTIONS,
+    NEXT_FENCE,
+    WRITE_AND_MEMORY_PROBE,
+    WRITE_PROBE,
+)
 from holdfast.stores.redis.functions import PREFIX as PREFIX
 
 CHANNEL: Final = f"{PREFIX}wake"
@@ -131,7 +136,7 @@ local request = request_of(sid, rid)
 local number
 if request then
   if request.fingerprint and request.fingerprint ~= fingerprint then
-    return problem('conflict', '{OTHER_BODY}', {{field = 'request_id'}})
+    return problem('conflict', '{REQUEST_ID_REUSED_MESSAGE}', {{field = 'request_id'}})
   end
   if request.state == 'refused' then return problem(request.code, request.detail, request.more) end
   if request.state == 'granted' then
@@ -143,7 +148,7 @@ if request then
   end
   number = text(request.number)
 elseif tonumber(rid) <= before then
-  return problem('conflict', '{SETTLED}', {{field = 'request_id'}})
+  return problem('conflict', '{REQUEST_ID_SETTLED_MESSAGE}', {{field = 'request_id'}})
 elseif full then
   return cjson.encode({{refused = full}})
 elseif call('HLEN', P .. 'r:' .. sid) >= {REQUESTS_REMEMBERED_MAX} then
@@ -324,13 +329,13 @@ return cjson.encode(found)
 )
 
 SCRIPTS: Final = {
-    "open": ADDS + FUNCTIONS + _OPEN,
-    "renew": FREES + FUNCTIONS + _RENEW,
-    "close": FREES + FUNCTIONS + _CLOSE,
-    "acquire": ADDS + FUNCTIONS + NEXT_FENCE + _ACQUIRE,
-    "release": FREES + FUNCTIONS + _RELEASE,
-    "cancel": FREES + FUNCTIONS + _CANCEL,
-    "read": FREES + FUNCTIONS + _READ,
-    "list": FREES + FUNCTIONS + _LIST,
-    "time": FREES + FUNCTIONS + "return cjson.encode({now = now})",
+    "open": WRITE_AND_MEMORY_PROBE + FUNCTIONS + _OPEN,
+    "renew": WRITE_PROBE + FUNCTIONS + _RENEW,
+    "close": WRITE_PROBE + FUNCTIONS + _CLOSE,
+    "acquire": WRITE_AND_MEMORY_PROBE + FUNCTIONS + NEXT_FENCE + _ACQUIRE,
+    "release": WRITE_PROBE + FUNCTIONS + _RELEASE,
+    "cancel": WRITE_PROBE + FUNCTIONS + _CANCEL,
+    "read": WRITE_PROBE + FUNCTIONS + _READ,
+    "list": WRITE_PROBE + FUNCTIONS + _LIST,
+    "time": WRITE_PROBE + FUNCTIONS + "return cjson.encode({now = now})",
 }

@@ -33,27 +33,27 @@ from holdfast.stores.base import (
     overloaded,
     session_gone,
     session_ref,
-    waited_in_vain,
+    wait_timed_out,
 )
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
-    ANSWER_SECONDS,
-    CAUSES,
+    AUTH_ERROR_CODES,
     CONNECTIONS_MAX,
-    NO_CREDENTIAL,
-    NO_RIGHT,
-    TurnedDown,
-    at_first_write,
-    connected,
-    not_reached,
-    pool_of,
-    turned_down,
+    PERMISSION_ERROR_CODE,
+    REJECTION_CAUSES,
+    RESPONSE_TIMEOUT_SECONDS,
+    CommandRejected,
+    classify_script_error,
+    create_pool,
+    get_connection,
+    parse_first_write_error,
+    unreachable_error,
 )
 from holdfast.stores.redis.functions import PREFIX
-from holdfast.stores.redis.port_detection import is_port_of_a_cluster
+from holdfast.stores.redis.port_detection import is_holdfast_redis_port
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
-from holdfast.stores.waiting import Queued, Wakes, decided
+from holdfast.stores.waiting import Queued, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -65,28 +65,28 @@ log = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for in-flight calls."""
-AGAIN_SECONDS: Final = 1.0
+RESUBSCRIBE_SECONDS: Final = 1.0
 """The delay between attempts to subscribe to wake-up notifications. Waiters poll in the meantime."""
-LISTEN_SECONDS: Final = ANSWER_SECONDS / 2
+LISTEN_SECONDS: Final = RESPONSE_TIMEOUT_SECONDS / 2
 """The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
-HOLDS_A_SCRIPT: Final = 500
+HOLDS_PER_SCRIPT: Final = 500
 """The number of holds that a renewal verifies per script, which blocks Redis for about a millisecond."""
-WAITER_AGAIN_MS: Final = 500
+WAITER_RETRY_MS: Final = 500
 """A waiter's retry delay after Redis was unreachable."""
 
-EVICTS: Final = (
+EVICTION_POLICY_ERROR: Final = (
     "{} may evict locks while they are held: its maxmemory-policy is {}. Set it to noeviction (CONFIG SET maxmemory-policy "
     "noeviction, and in redis.conf), or keep the locks in a Redis of their own, beside the cache."
 )
-OF_A_CLUSTER: Final = (
+HOLDFAST_PORT_ERROR: Final = (
     "{} is the port of a Holdfast cluster for clients of Redis. Give connect the HTTP addresses of its nodes, such as "
     "http://host:7601: these are the same locks."
 )
-UNSEEN: Final = (
+UNKNOWN_POLICY_WARNING: Final = (
     "%s does not show its maxmemory-policy (%s). Make sure that it is noeviction, or locks may be evicted. Allow the "
     "INFO command to have this checked automatically."
 )
-OLD_FENCES: Final = (
+LEGACY_TOKENS_WARNING: Final = (
     "%s uses the fencing token counter of an earlier version (at %d), which may repeat after a failover. Once all your "
     "token columns hold 64 bits, append ?fence_floor=%d to the address."
 )
@@ -115,13 +115,15 @@ class RedisStore:
         self._clock = clock
         self._draw = draw
         self._fence_floor = fence_floor
-        self._pool = pool_of(url)
-        self._free = asyncio.Semaphore(CONNECTIONS_MAX - 1)  # one is reserved for pub/sub
-        self._has_looked = False
+        self._pool = create_pool(url)
+        self._connection_slots = asyncio.Semaphore(
+            CONNECTIONS_MAX - 1
+        )  # one is reserved for pub/sub
+        self._has_checked_server = False
         self._granted = GrantedHolds()
-        self._wakes = Wakes()
+        self._wakes = WaiterWakeups()
         self._listening: asyncio.Task[None] | None = None
-        self._tried = asyncio.Event()
+        self._subscribe_attempted = asyncio.Event()
         self._is_listening = False
         self._is_closed = False
 
@@ -131,29 +133,31 @@ class RedisStore:
         Raises:
             Unsuitable: The server may evict locks, or is a Holdfast node rather than a Redis.
         """
-        looks, self._has_looked = not self._has_looked, True
+        check_server, self._has_checked_server = not self._has_checked_server, True
         try:
-            found = await self._call("open", session, ttl_ms, owner or "", int(looks))
+            found = await self._call("open", session, ttl_ms, owner or "", int(check_server))
         except NoAnswer as error:
             # A Holdfast node's Redis port cannot run these scripts.
-            if await is_port_of_a_cluster(self._pool):
-                raise Unsuitable(OF_A_CLUSTER.format(self._shown)) from error
+            if await is_holdfast_redis_port(self._pool):
+                raise Unsuitable(HOLDFAST_PORT_ERROR.format(self._shown)) from error
             raise
         if "evicts" in found:
-            self._has_looked = False
-            raise Unsuitable(EVICTS.format(self._shown, found["evicts"]))
+            self._has_checked_server = False
+            raise Unsuitable(EVICTION_POLICY_ERROR.format(self._shown, found["evicts"]))
         if "unseen" in found:
-            log.warning(UNSEEN, self._shown, found["unseen"])
+            log.warning(UNKNOWN_POLICY_WARNING, self._shown, found["unseen"])
         if "old_token" in found:
-            log.warning(OLD_FENCES, self._shown, int(found["old_token"]), FOLLOWS_CLOCK_FROM)
+            log.warning(
+                LEGACY_TOKENS_WARNING, self._shown, int(found["old_token"]), FOLLOWS_CLOCK_FROM
+            )
         return int(found["left"])
 
     async def renew(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
         tokens = list(self._granted.of(session))
         missing: list[int] = []
-        for first in range(0, len(tokens) or 1, HOLDS_A_SCRIPT):
-            found = await self._call("renew", session, *tokens[first : first + HOLDS_A_SCRIPT])
+        for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
+            found = await self._call("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
             missing += map(int, found["missing"])
         if lost := self._granted.still_held(session, missing):
             self._granted.ended(session)
@@ -168,25 +172,25 @@ class RedisStore:
         self._granted.ended(session)
         return [int(each) for each in (await self._call("close", session))["released"]]
 
-    async def acquire(self, ask: Ask) -> Granted:
+    async def acquire(self, request: Ask) -> Granted:
         """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
-        is_queued = (ask.session, ask.request_id) in self._wakes.by_request
+        is_queued = (request.session, request.request_id) in self._wakes.by_request
         number, ends_at = 0, 0.0
 
-        async def look(first: bool) -> Granted | Queued:
+        async def poll(first: bool) -> Granted | Queued:
             nonlocal number, ends_at
             try:
                 found = await self._call(
                     "acquire",
-                    ask.session,
-                    ask.request_id,
-                    ask.settled,
-                    ask.wait_ms,
-                    ask.fingerprint,
-                    ask.owner or "",
+                    request.session,
+                    request.request_id,
+                    request.settled,
+                    request.wait_ms,
+                    request.fingerprint,
+                    request.owner or "",
                     int(first),
                     self._fence_floor,
-                    *ask.keys,
+                    *request.keys,
                 )
             except (NotSent, Refusal) as error:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
@@ -198,8 +202,8 @@ class RedisStore:
                 # The request is still queued, and only this client can receive its grant.
                 left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
                 if left_ms <= 0:
-                    raise waited_in_vain() from error
-                return Queued(number, left_ms, WAITER_AGAIN_MS)
+                    raise wait_timed_out() from error
+                return Queued(number, left_ms, WAITER_RETRY_MS)
             if found.get("waiting"):
                 number, left_ms = found["number"], int(found["wait_left"])
                 ends_at = self._clock.now() + left_ms / MS_PER_SECOND
@@ -211,12 +215,17 @@ class RedisStore:
                 for each in found["previous"]
             )
             left, horizon = int(found["left"]), int(found["horizon"])
-            return Granted(int(found["token"]), ask.keys, left, previous, horizon)
+            return Granted(int(found["token"]), request.keys, left, previous, horizon)
 
-        granted = await decided(
-            ask, look, wakes=self._wakes, ready=self._ready, clock=self._clock, draw=self._draw
+        granted = await wait_for_grant(
+            request,
+            poll,
+            wakes=self._wakes,
+            ready=self._ensure_subscribed,
+            clock=self._clock,
+            draw=self._draw,
         )
-        self._granted.add(ask.session, ask.request_id, granted)
+        self._granted.add(request.session, request.request_id, granted)
         return granted
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
@@ -232,11 +241,13 @@ class RedisStore:
 
     async def read(self, key: str) -> LockView:
         """Return the holder and waiters of one key."""
-        return _view(await self._call("read", key))
+        return _parse_lock_view(await self._call("read", key))
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
-        return [_view(each) for each in await self._call("list", prefix, after or "", limit)]
+        return [
+            _parse_lock_view(each) for each in await self._call("list", prefix, after or "", limit)
+        ]
 
     async def time_ms(self) -> int:
         """Return the Redis server's clock in Unix milliseconds."""
@@ -253,38 +264,38 @@ class RedisStore:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 for _ in range(CONNECTIONS_MAX - 1):
-                    await self._free.acquire()
+                    await self._connection_slots.acquire()
         await self._pool.disconnect()
 
     async def _call(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoAnswer` on failure."""
         try:
             found = await self._run(script, arguments)
-        except TurnedDown as error:
+        except CommandRejected as error:
             if error.code == "READONLY" and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
                 return await self._call(script, *arguments, is_repeat=True)
             raise self._refusal_of(error) from error
         if isinstance(found, dict) and "code" in found:
-            raise _refusal(found)
+            raise _parse_refusal(found)
         return found
 
     async def _run(self, script: str, arguments: tuple[object, ...]) -> Any:
-        async with self._free:
+        async with self._connection_slots:
             if self._is_closed:
                 raise ClientClosed("the client was closed")
             try:
-                connection = await connected(self._pool)
+                connection = await get_connection(self._pool)
             except (RedisError, OSError, TimeoutError) as error:
-                self._has_looked = False
-                raise not_reached(self._shown, error) from error
+                self._has_checked_server = False
+                raise unreachable_error(self._shown, error) from error
             try:
-                found = json.loads(await self._ask(connection, script, arguments))
+                found = json.loads(await self._eval_script(connection, script, arguments))
                 if isinstance(found, dict) and "refused" in found:
-                    raise at_first_write(found["refused"])
+                    raise parse_first_write_error(found["refused"])
             except BaseException:
                 # A response may still arrive, and the next call must not read it.
-                self._has_looked = False
+                self._has_checked_server = False
                 await connection.disconnect(nowait=True)
                 raise
             else:
@@ -292,7 +303,9 @@ class RedisStore:
             finally:
                 await self._pool.release(connection)
 
-    async def _ask(self, connection: Any, script: str, arguments: tuple[object, ...]) -> str:
+    async def _eval_script(
+        self, connection: Any, script: str, arguments: tuple[object, ...]
+    ) -> str:
         try:
             try:
                 await connection.send_command("EVALSHA", _SHA[script], 1, PREFIX, *arguments)
@@ -301,24 +314,27 @@ class RedisStore:
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
                 return str(await connection.read_response())
         except (RedisError, OSError, TimeoutError) as error:
-            if isinstance(error, RedisError) and (known := turned_down(error)) is not None:
+            if (
+                isinstance(error, RedisError)
+                and (known := classify_script_error(error)) is not None
+            ):
                 raise known from error
             raise NoAnswer(f"{self._shown}: {type(error).__name__}: {error}") from error
 
-    def _refusal_of(self, error: TurnedDown) -> Refusal:
+    def _refusal_of(self, error: CommandRejected) -> Refusal:
         """Convert a Redis rejection to a refusal that the client does not retry."""
-        if error.code in NO_CREDENTIAL or error.code == NO_RIGHT:
-            code = Code.FORBIDDEN if error.code == NO_RIGHT else Code.UNAUTHENTICATED
-            return Refusal(code, f"{self._shown}: {error.told}")
-        cause = CAUSES.get(error.code, "Redis rejects writes")
-        return Refusal(Code.OVERLOADED, f"{cause} ({error.told})", lasting=True)
+        if error.code in AUTH_ERROR_CODES or error.code == PERMISSION_ERROR_CODE:
+            code = Code.FORBIDDEN if error.code == PERMISSION_ERROR_CODE else Code.UNAUTHENTICATED
+            return Refusal(code, f"{self._shown}: {error.message}")
+        cause = REJECTION_CAUSES.get(error.code, "Redis rejects writes")
+        return Refusal(Code.OVERLOADED, f"{cause} ({error.message})", lasting=True)
 
     # -- wake-up notifications
 
-    async def _ready(self) -> bool:
+    async def _ensure_subscribed(self) -> bool:
         if self._listening is None:
             self._listening = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
-        await self._tried.wait()
+        await self._subscribe_attempted.wait()
         return self._is_listening
 
     async def _keep_listening(self) -> None:
@@ -332,9 +348,9 @@ class RedisStore:
                 return  # a connection error can mask this task's cancellation
             log.warning("Redis pub/sub failed, so waiters poll instead: %s", broken)
             self._is_listening = False
-            self._tried.set()
+            self._subscribe_attempted.set()
             self._wakes.wake_all()
-            await self._clock.sleep_until(self._clock.now() + AGAIN_SECONDS)
+            await self._clock.sleep_until(self._clock.now() + RESUBSCRIBE_SECONDS)
 
     async def _listen(self) -> None:
         client = Redis(connection_pool=self._pool)
@@ -346,24 +362,24 @@ class RedisStore:
                     continue
                 if message["type"] == "subscribe":
                     self._is_listening = True
-                    self._tried.set()
+                    self._subscribe_attempted.set()
                     self._wakes.wake_all()  # earlier messages are lost
                 elif message["type"] == "message" and message["data"].isdecimal():
                     self._wakes.wake(int(message["data"]))
 
 
-def _refusal(problem: dict[str, Any]) -> Refusal:
+def _parse_refusal(problem: dict[str, Any]) -> Refusal:
     code, detail = Code(problem.pop("code")), problem.pop("detail")
-    holders = tuple(_holder(each) for each in problem.pop("holders", ()))
+    holders = tuple(_parse_holder(each) for each in problem.pop("holders", ()))
     return Refusal(code, detail, holders=holders, **problem)
 
 
-def _holder(found: dict[str, Any]) -> HolderView:
+def _parse_holder(found: dict[str, Any]) -> HolderView:
     session = session_ref(found["session"])
     return HolderView(int(found["token"]), session, found.get("owner"), int(found["left"]))
 
 
-def _view(found: dict[str, Any]) -> LockView:
+def _parse_lock_view(found: dict[str, Any]) -> LockView:
     holder = found.get("holder")
     waiters = [
         WaiterView(
@@ -372,5 +388,8 @@ def _view(found: dict[str, Any]) -> LockView:
         for each in found["waiters"]
     ]
     return LockView(
-        found["key"], None if holder is None else _holder(holder), waiters, found["queue_length"]
+        found["key"],
+        None if holder is None else _parse_holder(holder),
+        waiters,
+        found["queue_length"],
     )

@@ -18,8 +18,8 @@ from holdfast.stores.base import Refusal, not_held
 from holdfast.stores.sql import key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import has_records, require_records
 from holdfast.stores.sql.notify import wake, wake_all
-from holdfast.stores.sql.session_calls import check_alive, session_of
-from holdfast.stores.sql.statements import END_ONE, LOCK_HOLD, NEXT
+from holdfast.stores.sql.session_calls import check_alive, read_session
+from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ SWEPT_PER_RECORD: Final = 8
 def release(connection: Connection, session: str, token: int, outcome: str | None = None) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        end = END_ONE[has_records(connection)]
+        end = RELEASE_ONE_HOLD[has_records(connection)]
         freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
         if freed:
             wake(connection, [each.key for each in freed])
             return
     elif end_hold(connection, session, token, outcome):
         return
-    check_alive(session_of(connection, session))
+    check_alive(read_session(connection, session))
     ended = outcomes.how_ended(connection, session, token)
     if ended != "released":
         raise not_held(ended)
@@ -54,7 +54,7 @@ def end_hold(connection: Connection, session: str, token: int, outcome: str) -> 
     keys = _lock_hold(connection, session, token)
     if not keys:
         return False
-    check_alive(session_of(connection, session))
+    check_alive(read_session(connection, session))
     attempt = _attempt_of(connection, keys, token)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
@@ -81,7 +81,7 @@ def complete(
     keys = _lock_hold(connection, session, token)
     if not keys:
         return _repeat_complete(connection, session, token, done)
-    holder = session_of(connection, session)
+    holder = read_session(connection, session)
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
         raise not_held("expired")
     attempt = _attempt_of(connection, keys, token)
@@ -139,10 +139,12 @@ def resolve(connection: Connection, key: str, token: int, done: Done | None) -> 
         records.write(
             connection,
             [key],
-            token=connection.execute(NEXT[connection.dialect.name, "token"]).scalar_one(),
+            token=connection.execute(
+                NEXT_COUNTER_VALUE[connection.dialect.name, "token"]
+            ).scalar_one(),
             digest=None if record is None else record.digest,
             result=done.result.encode(),
-            expires_ms=reads.clock(connection) + done.retain_ms,
+            expires_ms=reads.read_clock_ms(connection) + done.retain_ms,
         )
     wake_all(connection, [key])
     return True
@@ -168,7 +170,7 @@ def _repeat_complete(connection: Connection, session: str, token: int, done: Don
     ended = outcomes.how_ended(connection, session, token)
     if ended == "completed":
         return 0
-    holder = session_of(connection, session)
+    holder = read_session(connection, session)
     if ended is not None and holder is not None:
         ended = holder.ended or ended
     raise not_held(ended)

@@ -35,7 +35,7 @@ READS: Final = "holdfast_reads"
 """The name of the execution option that marks a transaction as read-only."""
 READ_ONLY_STATE: Final = "25006"
 """The PostgreSQL SQLSTATE for a write in a read-only transaction."""
-_FOR_THE_OPERATOR: Final = (
+_CONFIGURATION_ERRORS: Final = (
     "password authentication failed",
     "no password supplied",
     "no pg_hba.conf entry",
@@ -85,11 +85,11 @@ def open_postgres(url: URL, arguments: dict[str, Any], **options: Any) -> Engine
         hide_parameters=True,  # keys and customers may be personal data, and session ids are secrets
         **options,
     )
-    event.listen(engine, "handle_error", _end_what_only_reads)
+    event.listen(engine, "handle_error", _disconnect_if_read_only)
     return engine
 
 
-def _end_what_only_reads(context: ExceptionContext) -> None:
+def _disconnect_if_read_only(context: ExceptionContext) -> None:
     if getattr(context.original_exception, "sqlstate", None) == READ_ONLY_STATE:
         context.is_disconnect = True
 
@@ -122,7 +122,7 @@ def open_sqlite(
     event.listen(engine, "connect", partial(_prepare_sqlite, lock_ms))
     event.listen(engine, "begin", _begin_sqlite)
     if file is not None:
-        _watch(engine, file, refuse, on_replaced)
+        _guard_database_file(engine, file, refuse, on_replaced)
     return engine
 
 
@@ -142,7 +142,7 @@ def _prepare_sqlite(lock_ms: int, connection: DBAPIConnection, _entry: object) -
     cursor.close()
 
 
-def _watch(
+def _guard_database_file(
     engine: Engine,
     file: str,
     refuse: Callable[[str], Exception],
@@ -152,7 +152,7 @@ def _watch(
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(*_: object) -> None:
-        why = lost or files.why_not_shared(file)
+        why = lost or files.diagnose_unsafe_sharing(file)
         if why:
             raise refuse(why)
 
@@ -187,10 +187,10 @@ def _file_of(url: URL) -> str | None:
     return unquote(name.removeprefix("file:")).removeprefix("//") if is_uri else name
 
 
-def why_not_opened(url: URL) -> str | None:
+def diagnose_open_failure(url: URL) -> str | None:
     """Return why the SQLite file of a URL cannot be opened, or None if no cause is apparent."""
     file = _file_of(url) if url.get_backend_name() == "sqlite" else None
-    return None if file is None else files.why_not_opened(file)
+    return None if file is None else files.diagnose_open_failure(file)
 
 
 def _begin_sqlite(connection: Connection) -> None:
@@ -198,7 +198,7 @@ def _begin_sqlite(connection: Connection) -> None:
     connection.exec_driver_sql("BEGIN" if reads else "BEGIN IMMEDIATE")
 
 
-def file_of(connection: Connection) -> files.Identity:
+def get_file_identity(connection: Connection) -> files.Identity:
     """Return the inodes of the files that a SQLite connection has open."""
     identity: files.Identity = connection.info[_OPENED][0]
     return identity
@@ -218,16 +218,16 @@ def is_refused_commit(error: DBAPIError) -> bool:
     return state_of(error).startswith(_REFUSED_COMMITS)
 
 
-def is_for_the_operator(error: Exception) -> bool:
+def is_configuration_error(error: Exception) -> bool:
     """Return whether a connection error is permanent until the address or the server's configuration changes.
 
     libpq gives only text, so errors in languages other than English are retried until the caller times out.
     """
-    told = str(getattr(error, "orig", None) or error)
-    return any(each in told for each in _FOR_THE_OPERATOR)
+    message = str(getattr(error, "orig", None) or error)
+    return any(each in message for each in _CONFIGURATION_ERRORS)
 
 
-def is_full(error: DBAPIError) -> bool:
+def is_disk_full(error: DBAPIError) -> bool:
     """Return whether a database error means that the disk is full."""
     return (
         getattr(error.orig, "sqlite_errorcode", None) == _SQLITE_FULL or state_of(error) == "53100"

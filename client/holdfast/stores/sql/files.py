@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """The Linux mount table. Systems without it cannot mount single files."""
-NETWORKED: Final = re.compile(
+NETWORK_FILE_SYSTEMS: Final = re.compile(
     r"nfs\d?|cifs|smb\d?|smbfs|afs|ceph|lustre|gpfs|ocfs2|gfs2|glusterfs|fuse\.(sshfs|glusterfs|ceph|s3fs|gcsfuse|rclone|juicefs)"
 )
 """A pattern for network file system types, on which SQLite's shared-memory locking does not work."""
@@ -40,7 +40,7 @@ def _inode(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def why_not_shared(file: str, read_mounts: Callable[[], str] | None = None) -> str | None:
+def diagnose_unsafe_sharing(file: str, read_mounts: Callable[[], str] | None = None) -> str | None:
     """Return why other processes could use a SQLite file without seeing this one's locks, or None."""
     path = Path(os.path.realpath(file))  # where SQLite puts the files beside it
     if path.is_file() and (names := path.stat().st_nlink) > 1:
@@ -55,7 +55,7 @@ def why_not_shared(file: str, read_mounts: Callable[[], str] | None = None) -> s
             f"could hold the same lock: mount its folder instead (docker run -v /host/folder:{path.parent})"
         )
     kind = next((mounts[str(each)] for each in path.parents if str(each) in mounts), "")
-    if NETWORKED.fullmatch(kind):
+    if NETWORK_FILE_SYSTEMS.fullmatch(kind):
         return (
             f"{path} is on a network drive ({kind}), so two machines could hold the same lock: put it on a local disk, "
             "or keep the locks in PostgreSQL or a cluster"
@@ -63,7 +63,7 @@ def why_not_shared(file: str, read_mounts: Callable[[], str] | None = None) -> s
     return None
 
 
-def why_not_opened(file: str) -> str | None:
+def diagnose_open_failure(file: str) -> str | None:
     """Return why a SQLite file cannot be opened for writing, or None if no cause is apparent."""
     path = Path(file).absolute()
     if path.is_dir():

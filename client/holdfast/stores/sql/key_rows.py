@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.results.locks import Previous
 from holdfast.stores.base import HolderView, session_ref
-from holdfast.stores.sql.session_calls import end_if_past
+from holdfast.stores.sql.session_calls import expire_if_overdue
 from holdfast.stores.sql.statements import (
-    DETAIL,
+    FLAG_SEPARATOR,
     LOCK_KEY,
-    NEVER,
-    SESSIONS,
+    NEVER_HELD,
+    SELECT_SESSIONS,
     SET_LAST_HOLD,
     lock_keys,
 )
@@ -33,7 +33,7 @@ def lock(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     if len(keys) == 1:
         found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
     else:
-        rows = [{"key": key, "token": 0, "ended": NEVER} for key in sorted(keys)]
+        rows = [{"key": key, "token": 0, "ended": NEVER_HELD} for key in sorted(keys)]
         found = connection.execute(lock_keys(dialect, rows))
     return {each.key: each for each in found}
 
@@ -45,14 +45,14 @@ def read_holds(
     holding = {"some_sessions": list({each.session for each in rows.values() if not each.ended})}
     found = {}
     if holding["some_sessions"]:
-        found = {each.id: each for each in connection.execute(SESSIONS, holding)}
+        found = {each.id: each for each in connection.execute(SELECT_SESSIONS, holding)}
         past = [
             each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
         ]
         for each in past:
-            end_if_past(connection, each.id)
+            expire_if_overdue(connection, each.id)
         if past:  # one may have been renewed just now
-            found = {each.id: each for each in connection.execute(SESSIONS, holding)}
+            found = {each.id: each for each in connection.execute(SELECT_SESSIONS, holding)}
     holders: dict[int, HolderView] = {}
     free: dict[str, Previous | None] = {}
     for key, row in rows.items():
@@ -70,9 +70,9 @@ def read_holds(
 
 def last_hold(token: int | None, ended: str | None, session: str | None) -> Previous | None:
     """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
-    if not token or ended == NEVER:
+    if not token or ended == NEVER_HELD:
         return None
-    details = (session or "").split(DETAIL)[1:]
+    details = (session or "").split(FLAG_SEPARATOR)[1:]
     return Previous(
         int(token),
         "completed" if "completed" in details else ended or "expired",
@@ -98,5 +98,5 @@ def _columns(key: str, hold: Previous) -> dict[str, object]:
         "a_key": key,
         "a_token": hold.token,
         "an_end": "released" if is_completed else hold.ended,
-        "details": "".join(DETAIL + name for name, applies in details.items() if applies),
+        "details": "".join(FLAG_SEPARATOR + name for name, applies in details.items() if applies),
     }

@@ -16,31 +16,31 @@ from holdfast.stores.sql.notify import CHANNEL
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.waiting import Wakes
+    from holdfast.stores.waiting import WaiterWakeups
 
 log = logging.getLogger("holdfast")
 
-AGAIN_SECONDS: Final = 1.0
+RECONNECT_SECONDS: Final = 1.0
 """The delay between attempts to open the LISTEN connection. Waiters poll in the meantime."""
 
 
 class Listener:
     """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
 
-    def __init__(self, arguments: dict[str, Any], wakes: Wakes, clock: Clock) -> None:
+    def __init__(self, arguments: dict[str, Any], wakes: WaiterWakeups, clock: Clock) -> None:
         """Prepare a listener that connects with the given `psycopg.connect` arguments."""
         self._arguments = arguments
         self._wakes = wakes
         self._clock = clock
         self._task: asyncio.Task[None] | None = None
-        self._tried = asyncio.Event()
+        self._connect_attempted = asyncio.Event()
         self._is_listening = False
 
     async def ready(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
         if self._task is None:
             self._task = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
-        await self._tried.wait()
+        await self._connect_attempted.wait()
         return self._is_listening
 
     async def aclose(self) -> None:
@@ -57,14 +57,14 @@ class Listener:
                         "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the "
                         "server's own address"
                     )
-                    self._tried.set()
+                    self._connect_attempted.set()
                     return
             except (psycopg.Error, OSError) as error:
                 log.warning("PostgreSQL LISTEN failed, so waiters poll instead: %s", error)
             self._is_listening = False
-            self._tried.set()
+            self._connect_attempted.set()
             self._wakes.wake_all()
-            await self._clock.sleep_until(self._clock.now() + AGAIN_SECONDS)
+            await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
 
     async def _listen(self) -> bool:
         """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
@@ -74,7 +74,7 @@ class Listener:
                 return False
             await connection.execute(f"LISTEN {CHANNEL}")
             self._is_listening = True
-            self._tried.set()
+            self._connect_attempted.set()
             self._wakes.wake_all()  # earlier notifications were missed
             async for message in connection.notifies():
                 if message.payload.isdecimal():
@@ -84,5 +84,5 @@ class Listener:
 
 async def _is_direct(connection: psycopg.AsyncConnection[Any]) -> bool:
     """Return whether a connection bypasses any pooler, which would report a made-up backend process id."""
-    asked = await connection.execute("SELECT pg_backend_pid()")
-    return await asked.fetchone() == (connection.info.backend_pid,)
+    cursor = await connection.execute("SELECT pg_backend_pid()")
+    return await cursor.fetchone() == (connection.info.backend_pid,)

@@ -13,9 +13,9 @@ from sqlalchemy import and_, bindparam, delete, insert, select, update
 
 from holdfast.results.locks import Previous
 from holdfast.stores.base import (
-    OTHER_BODY,
+    REQUEST_ID_REUSED_MESSAGE,
+    REQUEST_ID_SETTLED_MESSAGE,
     REQUESTS_REMEMBERED_MAX,
-    SETTLED,
     Ask,
     Granted,
     HolderView,
@@ -26,60 +26,62 @@ from holdfast.stores.base import (
 )
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import check_alive
-from holdfast.stores.sql.statements import KNOWN_AND_KEPT
+from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
-SETTLE_EVERY: Final = 16
+SETTLE_BATCH_SIZE: Final = 16
 """The number of acknowledged outcomes that are deleted together in one statement."""
 SETTLED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
 
 _INSERT: Final = insert(requests)
-_OF_HOLD: Final = and_(
+_MATCHES_HOLD: Final = and_(
     requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
 )
-_READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(_OF_HOLD)
-_MARK_COMPLETED: Final = update(requests).where(_OF_HOLD).values(state="done")
+_READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(
+    _MATCHES_HOLD
+)
+_MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
 
 
 def read_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
-    return check_alive(connection.execute(KNOWN_AND_KEPT, names).first())
+    return check_alive(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
 
 
-def repeat(connection: Connection, ask: Ask, known: Row[Any]) -> Granted | None:
+def replay_outcome(connection: Connection, request: Ask, known: Row[Any]) -> Granted | None:
     """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
-    if known.fingerprint is not None and known.fingerprint != ask.fingerprint:
-        raise request_conflict(OTHER_BODY)
+    if known.fingerprint is not None and known.fingerprint != request.fingerprint:
+        raise request_conflict(REQUEST_ID_REUSED_MESSAGE)
     if known.state == "refused":
-        raise _refusal_in(known.outcome)
+        raise _decode_refusal(known.outcome)
     if known.state == "waiting":
         return None
     if known.state == "done":
         raise not_held("completed")
     if known.state != "granted":  # acknowledged and deleted concurrently
-        raise request_conflict(SETTLED)
+        raise request_conflict(REQUEST_ID_SETTLED_MESSAGE)
     lasting = select(locks.c.key).where(
-        locks.c.session == ask.session, locks.c.token == known.token, locks.c.ended.is_(None)
+        locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
     )
     if connection.execute(lasting).first() is None:
         raise not_held("released")
     outcome = json.loads(known.outcome)
     return Granted(
         token=int(known.token),
-        keys=ask.keys,
+        keys=request.keys,
         remaining_ms=int(known.deadline_ms - known.now),
-        previous=tuple(_previous_in(*each) for each in outcome["previous"]),
+        previous=tuple(_decode_previous(*each) for each in outcome["previous"]),
         previous_horizon=outcome["horizon"],
         recovering=outcome.get("recovering"),
     )
 
 
-def text_of_grant(granted: Granted) -> str:
+def encode_grant(granted: Granted) -> str:
     """Encode the parts of a grant that a repeat cannot read from the tables."""
     previous = [
         (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
@@ -89,7 +91,7 @@ def text_of_grant(granted: Granted) -> str:
     return json.dumps({"previous": previous, "horizon": horizon, "recovering": recovering})
 
 
-def _previous_in(
+def _decode_previous(
     token: int | None, ended: str | None, resolved: bool = False, failed: bool = False
 ) -> Previous | None:
     return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
@@ -101,7 +103,7 @@ def previous_at_grant(connection: Connection, session: str, token: int) -> dict[
     if request is None:
         return {}
     stored = zip(json.loads(request.names), json.loads(request.outcome)["previous"], strict=True)
-    return {key: hold for key, each in stored if (hold := _previous_in(*each)) is not None}
+    return {key: hold for key, each in stored if (hold := _decode_previous(*each)) is not None}
 
 
 def mark_completed(connection: Connection, session: str, token: int) -> None:
@@ -117,46 +119,46 @@ def how_ended(connection: Connection, session: str, token: int) -> str | None:
     return "completed" if request.state == "done" else "released"
 
 
-def settle(connection: Connection, ask: Ask) -> None:
+def delete_settled_requests(connection: Connection, request: Ask) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     connection.execute(
         update(sessions)
-        .where(sessions.c.id == ask.session, sessions.c.settled < ask.settled)
-        .values(settled=ask.settled)
+        .where(sessions.c.id == request.session, sessions.c.settled < request.settled)
+        .values(settled=request.settled)
     )
     connection.execute(
         delete(requests).where(
-            requests.c.session == ask.session,
-            requests.c.request_id <= ask.settled - SETTLED_KEPT,
-            requests.c.request_id != ask.request_id,
+            requests.c.session == request.session,
+            requests.c.request_id <= request.settled - SETTLED_KEPT,
+            requests.c.request_id != request.request_id,
         )
     )
 
 
-def remember(connection: Connection, ask: Ask, state: str, **values: Any) -> None:
+def insert_request(connection: Connection, request: Ask, state: str, **values: Any) -> None:
     """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
-    if ask.request_id - ask.settled > REQUESTS_REMEMBERED_MAX:
+    if request.request_id - request.settled > REQUESTS_REMEMBERED_MAX:
         raise too_many_requests()
     row = {
-        "session": ask.session,
-        "request_id": ask.request_id,
-        "fingerprint": ask.fingerprint,
-        "names": json.dumps(ask.keys, ensure_ascii=False),
+        "session": request.session,
+        "request_id": request.request_id,
+        "fingerprint": request.fingerprint,
+        "names": json.dumps(request.keys, ensure_ascii=False),
         "state": state,
     }
     connection.execute(_INSERT, row | values)
 
 
-def update_kept(connection: Connection, ask: Ask, **values: Any) -> None:
+def update_request(connection: Connection, request: Ask, **values: Any) -> None:
     """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)
-        .where(requests.c.session == ask.session, requests.c.request_id == ask.request_id)
+        .where(requests.c.session == request.session, requests.c.request_id == request.request_id)
         .values(**values)
     )
 
 
-def text_of(refusal: Refusal) -> str:
+def encode_refusal(refusal: Refusal) -> str:
     """Encode a refusal as JSON for storage."""
     kept = {"code": refusal.code.value, "detail": refusal.detail, **refusal.extra}
     if refusal.holders:
@@ -164,7 +166,7 @@ def text_of(refusal: Refusal) -> str:
     return json.dumps(kept)
 
 
-def _refusal_in(text: str) -> Refusal:
+def _decode_refusal(text: str) -> Refusal:
     kept = json.loads(text)
     holders = tuple(
         HolderView(each["token"], each["session_ref"], each["owner"], each["remaining_ms"])

@@ -23,7 +23,7 @@ _POOLED: Final = "holdfast_pooled"
 _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)"
 
 
-def settle(engine: Engine, settings: Mapping[str, str]) -> None:
+def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> None:
     """Apply PostgreSQL settings per connection or, behind a pooler, per transaction."""
     values = ", ".join(f"('{name}', '{value}')" for name, value in settings.items())
 
@@ -35,11 +35,11 @@ def settle(engine: Engine, settings: Mapping[str, str]) -> None:
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
-        told = connection.info.backend_pid
+        reported_pid = connection.info.backend_pid
         cursor = connection.cursor()
         cursor.execute(
-            f"SELECT pg_backend_pid() = {told}, {_STARTED},"
-            f" CASE WHEN pg_backend_pid() = {told} THEN {set_all(False)} END"
+            f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED},"
+            f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} END"
         )
         is_direct, entry.info[_SERVER], _ = cursor.fetchone()
         cursor.close()
@@ -51,10 +51,10 @@ def settle(engine: Engine, settings: Mapping[str, str]) -> None:
     @event.listens_for(engine, "begin")
     def on_begin(connection: Connection) -> None:
         if connection.info[_POOLED]:
-            asked = connection.exec_driver_sql(f"SELECT {_STARTED}, {set_all(True)}")
-            connection.info[_SERVER] = asked.one()[0]
+            result = connection.exec_driver_sql(f"SELECT {_STARTED}, {set_all(True)}")
+            connection.info[_SERVER] = result.one()[0]
 
 
-def server_of(connection: Connection) -> int:
+def get_server_start_time(connection: Connection) -> int:
     """Return the PostgreSQL server's start time in microseconds, which changes on a restart or failover."""
     return int(connection.info[_SERVER])

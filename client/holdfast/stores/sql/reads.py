@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Connection
 
 
-def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
+def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
     """Return the holder, waiters and closure of each key, in the order given."""
     lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), is_alive())
     rows = connection.execute(
@@ -77,19 +77,19 @@ def views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
 def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: int) -> list[str]:
     """Return a sorted page of the keys that are held or waited for."""
 
-    def those(column: ColumnElement[str]) -> list[ColumnElement[bool]]:
+    def page_conditions(column: ColumnElement[str]) -> list[ColumnElement[bool]]:
         wanted = [func.substr(column, 1, len(prefix)) == prefix] if prefix else []
         return wanted if after is None else [*wanted, column > after]
 
     holding = (
         select(locks.c.key)
         .join(sessions, sessions.c.id == locks.c.session)
-        .where(locks.c.ended.is_(None), is_alive(), *those(locks.c.key))
+        .where(locks.c.ended.is_(None), is_alive(), *page_conditions(locks.c.key))
     )
     waiting = (
         select(queue.c.key)
         .join(sessions, sessions.c.id == queue.c.session)
-        .where(queue.c.deadline_ms > now_ms(), is_alive(), *those(queue.c.key))
+        .where(queue.c.deadline_ms > now_ms(), is_alive(), *page_conditions(queue.c.key))
     )
     found = union(holding, waiting).subquery()
     return list(
@@ -97,6 +97,6 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
     )
 
 
-def clock(connection: Connection) -> int:
+def read_clock_ms(connection: Connection) -> int:
     """Return the database's clock in Unix milliseconds."""
     return int(connection.execute(select(now_ms())).scalar_one())

@@ -42,8 +42,8 @@ _CURRENT: Final = (
     )
     .where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 )
-_OF_KEY: Final = _CURRENT.where(records.c.key == bindparam("a_key"))
-_OF_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
+_SELECT_BY_KEY: Final = _CURRENT.where(records.c.key == bindparam("a_key"))
+_SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE_EXPIRED: Final = delete(records).where(
     records.c.key.in_(
         select(records.c.key)
@@ -69,7 +69,9 @@ def read(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Return the attempts and unexpired done records of the keys."""
     if not has_records(connection):
         return {}
-    statement = _OF_KEY if len(keys) == 1 else _OF_KEYS  # IN is rendered anew for each call
+    statement = (
+        _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
+    )  # IN is rendered anew for each call
     found = connection.execute(statement, {"a_key": keys[0], "some_keys": keys})
     return {each.key: each for each in found}
 
@@ -104,16 +106,18 @@ def closure_of(record: Row[Any]) -> ClosedView:
     return ClosedView(record.key, "in_doubt", record.token, ended, None)
 
 
-def refusal_for(ask: Ask, found: Mapping[str, Row[Any]], held: Collection[int]) -> Refusal | None:
+def refusal_for(
+    request: Ask, found: Mapping[str, Row[Any]], held: Collection[int]
+) -> Refusal | None:
     """Return the refusal that a done record or attempt causes for an acquire, or None. `held` lists the active tokens."""
-    for key in ask.keys:
+    for key in request.keys:
         record = found.get(key)
         if record is None:
             continue
-        if ask.attempt is not None and key == ask.attempt.key:
-            if record.digest not in (None, ask.attempt.digest):
+        if request.attempt is not None and key == request.attempt.key:
+            if record.digest not in (None, request.attempt.digest):
                 return payload_mismatch()
-            if ask.attempt.recover and record.expires_ms is None:
+            if request.attempt.recover and record.expires_ms is None:
                 continue
         if record.token not in held:
             return closed_key(closure_of(record))

@@ -185,14 +185,14 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
         )
     if connection.dialect.name == "postgresql":
         if found is not None and found.token != server:
-            _count_on(connection, was_known=found.token != 0, server=server)
+            _skip_lost_tokens(connection, was_known=found.token != 0, server=server)
         _raise_sequence(connection, fence_floor)
     elif fence_floor:
         below = store.c.token < fence_floor
         connection.execute(update(store).where(below).values(token=fence_floor))
 
 
-def _count_on(connection: Connection, *, was_known: bool, server: int) -> None:
+def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -> None:
     """Skip the tokens that a restarted or promoted server may have lost.
 
     Unlike `setval`, repeated `nextval` needs no extra privilege and cannot race with other clients.

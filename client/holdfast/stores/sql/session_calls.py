@@ -14,7 +14,7 @@ from holdfast.stores.base import Refusal, session_gone
 from holdfast.stores.sql.migration import has_records
 from holdfast.stores.sql.notify import wake
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
-from holdfast.stores.sql.statements import END_ALL, SESSIONS, insert_into, is_alive
+from holdfast.stores.sql.statements import RELEASE_ALL_HOLDS, SELECT_SESSIONS, insert_into, is_alive
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
         **row, deadline_ms=now_ms() + ttl_ms
     )
     connection.execute(statement.on_conflict_do_nothing())
-    found = check_alive(session_of(connection, session))
+    found = check_alive(read_session(connection, session))
     if found.ttl_ms != ttl_ms:
         raise Refusal(
             Code.CONFLICT, f"the session is already open with ttl_ms={found.ttl_ms}", field="ttl_ms"
@@ -55,7 +55,9 @@ def renew(connection: Connection, session: str) -> int:
     return int(ttl_ms or 0)
 
 
-def missing(connection: Connection, session: str, granted: Mapping[int, Sequence[str]]) -> set[int]:
+def find_lost_holds(
+    connection: Connection, session: str, granted: Mapping[int, Sequence[str]]
+) -> set[int]:
     """Return the granted tokens for which the database no longer has all keys held."""
     if not granted:
         return set()
@@ -75,7 +77,9 @@ def expire(connection: Connection, session: str) -> None:
 
 def close(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
-    freed = connection.execute(END_ALL[has_records(connection)], {"a_session": session}).all()
+    freed = connection.execute(
+        RELEASE_ALL_HOLDS[has_records(connection)], {"a_session": session}
+    ).all()
     left = connection.execute(
         delete(queue).where(queue.c.session == session).returning(queue.c.key)
     ).scalars()
@@ -86,7 +90,7 @@ def close(connection: Connection, session: str) -> list[int]:
         .values(ended="released", deadline_ms=now_ms())
     )
     if ended.rowcount == 0:
-        found = session_of(connection, session)
+        found = read_session(connection, session)
         if found is None or found.ended != "released":
             _raise_gone(connection, session)
     connection.execute(delete(requests).where(requests.c.session == session))
@@ -94,7 +98,7 @@ def close(connection: Connection, session: str) -> list[int]:
     return sorted({int(each.token) for each in freed})
 
 
-def end_if_past(connection: Connection, session: str) -> None:
+def expire_if_overdue(connection: Connection, session: str) -> None:
     """End the session if it is still past its deadline when this statement has locked its row."""
     connection.execute(
         update(sessions)
@@ -105,9 +109,9 @@ def end_if_past(connection: Connection, session: str) -> None:
     )
 
 
-def session_of(connection: Connection, session: str) -> Row[Any] | None:
+def read_session(connection: Connection, session: str) -> Row[Any] | None:
     """Return the row of a session with the database's current time, or None."""
-    return connection.execute(SESSIONS, {"some_sessions": [session]}).first()
+    return connection.execute(SELECT_SESSIONS, {"some_sessions": [session]}).first()
 
 
 def check_alive(session: Row[Any] | None) -> Row[Any]:
@@ -120,5 +124,5 @@ def check_alive(session: Row[Any] | None) -> Row[Any]:
 
 
 def _raise_gone(connection: Connection, session: str) -> None:
-    found = session_of(connection, session)
+    found = read_session(connection, session)
     raise session_gone(None if found is None else found.ended or "expired")

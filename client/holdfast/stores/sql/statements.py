@@ -23,9 +23,9 @@ from holdfast.stores.sql.schema import (
 if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Select, Table, Update
 
-NEVER: Final = "never"
+NEVER_HELD: Final = "never"
 """The `ended` value of a placeholder row for a key that has never been held."""
-DETAIL: Final = "!"
+FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 
 
@@ -39,7 +39,7 @@ def insert_into(dialect: str, table: Table) -> postgresql.Insert | sqlite.Insert
     return sqlite.insert(table) if dialect == "sqlite" else postgresql.insert(table)
 
 
-KNOWN: Final[Select[Any]] = (
+SELECT_REQUEST: Final[Select[Any]] = (
     select(
         sessions.c.deadline_ms,
         sessions.c.ended,
@@ -66,10 +66,12 @@ KNOWN: Final[Select[Any]] = (
 )
 """The query for session `a_session`, joined with its stored request `a_request` if there is one."""
 
-KNOWN_AND_KEPT: Final = KNOWN.with_for_update(read=True, key_share=True, of=sessions)
+SELECT_REQUEST_FOR_SHARE: Final = SELECT_REQUEST.with_for_update(
+    read=True, key_share=True, of=sessions
+)
 """The session-and-request query with FOR KEY SHARE, which blocks deletion of the session but not its renewal."""
 
-SESSIONS: Final[Select[Any]] = select(
+SELECT_SESSIONS: Final[Select[Any]] = select(
     sessions.c.id,
     sessions.c.ttl_ms,
     sessions.c.deadline_ms,
@@ -82,7 +84,7 @@ _ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),
     else_=sessions.c.deadline_ms,
 )
-WAITERS: Final[Select[Any]] = (
+COUNT_WAITERS: Final[Select[Any]] = (
     select(
         queue.c.key,
         func.count().label("waiters"),
@@ -98,10 +100,10 @@ WAITERS: Final[Select[Any]] = (
 )
 """The query for the number of live waiters on each of `some_keys`, and the time until the first one expires."""
 
-WAITERS_BEFORE: Final = WAITERS.where(queue.c.number < bindparam("a_number"))
+COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_number"))
 """The query that counts, for each of `some_keys`, the live waiters ahead of waiter `a_number`."""
 
-_HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER}
+_HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER_HELD}
 
 
 def lock_keys(dialect: str, rows: Any) -> Any:
@@ -116,7 +118,7 @@ LOCK_KEY: Final = {each: lock_keys(each, _HELD_KEY) for each in ("sqlite", "post
 """The statement, by dialect, that creates or locks the row of key `a_key`."""
 
 
-def _taking(token: Any) -> Update:
+def _build_grant(token: Any) -> Update:
     return (
         update(locks)
         .where(locks.c.key.in_(bindparam("some_keys", expanding=True)))
@@ -127,10 +129,10 @@ def _taking(token: Any) -> Update:
     )
 
 
-TAKE: Final = _taking(bindparam("a_token"))
+GRANT_KEYS: Final = _build_grant(bindparam("a_token"))
 """The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
 
-TAKE_ONE: Final = _taking(tokens.next_value())
+GRANT_ONE_KEY: Final = _build_grant(tokens.next_value())
 """The update that grants a single locked key row, drawing its token from the PostgreSQL sequence."""
 
 _clock: Final = now_ms() * FENCES_PER_MS
@@ -139,7 +141,7 @@ _next_token: Final = case(
     (and_(store.c.token >= FOLLOWS_CLOCK_FROM, store.c.token < _clock), _clock),
     else_=store.c.token + 1,
 )
-NEXT: Final[dict[tuple[str, str], Any]] = {
+NEXT_COUNTER_VALUE: Final[dict[tuple[str, str], Any]] = {
     ("sqlite", "token"): update(store).values(token=_next_token).returning(store.c.token),
     ("sqlite", "number"): update(store).values(number=store.c.number + 1).returning(store.c.number),
     ("postgresql", "token"): select(tokens.next_value()),
@@ -148,7 +150,7 @@ NEXT: Final[dict[tuple[str, str], Any]] = {
 """The statements that draw the next token or waiter number, by dialect and counter name."""
 
 
-def ending(which: ColumnElement[bool]) -> dict[bool, Update]:
+def build_release(which: ColumnElement[bool]) -> dict[bool, Update]:
     """Build the updates that release the matching holds of live session `a_session`, locking rows in key order.
 
     The result is indexed by `migration.has_records`. With records, an attempt that ends this way has failed.
@@ -167,19 +169,21 @@ def ending(which: ColumnElement[bool]) -> dict[bool, Update]:
         .returning(locks.c.key, locks.c.token)
     )
     is_attempt = select(1).where(records.c.token == locks.c.token).exists()
-    details = case((is_attempt, f"{DETAIL}failed"), else_=locks.c.session)
+    details = case((is_attempt, f"{FLAG_SEPARATOR}failed"), else_=locks.c.session)
     return {False: end, True: end.values(session=details)}
 
 
-_ITS_HOLDS: Final = locks.c.session == bindparam("a_session")
-END_ALL: Final = ending(_ITS_HOLDS)
+_HELD_BY_SESSION: Final = locks.c.session == bindparam("a_session")
+RELEASE_ALL_HOLDS: Final = build_release(_HELD_BY_SESSION)
 """The updates that release all holds of `a_session`."""
-END_ONE: Final = ending(and_(_ITS_HOLDS, locks.c.token == bindparam("a_token")))
+RELEASE_ONE_HOLD: Final = build_release(
+    and_(_HELD_BY_SESSION, locks.c.token == bindparam("a_token"))
+)
 """The updates that release hold `a_token` of `a_session`."""
 
 LOCK_HOLD: Final = (
     select(locks.c.key)
-    .where(_ITS_HOLDS, locks.c.token == bindparam("a_token"), locks.c.ended.is_(None))
+    .where(_HELD_BY_SESSION, locks.c.token == bindparam("a_token"), locks.c.ended.is_(None))
     .order_by(locks.c.key)
     .with_for_update()
 )

@@ -50,8 +50,8 @@ from holdfast.stores.sql import (
     transactions,
 )
 from holdfast.stores.sql.engines import READS
-from holdfast.stores.threads import Threads
-from holdfast.stores.waiting import Queued, Wakes, decided
+from holdfast.stores.threads import StoreThreadPool
+from holdfast.stores.waiting import Queued, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Connection, Engine
 
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.store_address import Direct, StoreAddress
+    from holdfast.stores.store_address import DirectServerAddress, StoreAddress
     from holdfast.table.outcomes import ClosedBy, ClosedView
 
 log = logging.getLogger("holdfast")
@@ -73,27 +73,27 @@ CONNECT_SECONDS: Final = 2
 LOCK_SECONDS: Final = 3
 """How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
 STATEMENT_SECONDS: Final = 5
-SILENCE_SECONDS: Final = 5
+IDLE_TIMEOUT_SECONDS: Final = 5
 """The timeout for unacknowledged TCP data and for idle transactions."""
 SETTINGS: Final = {
     "lock_timeout": f"{LOCK_SECONDS}s",
     "statement_timeout": f"{STATEMENT_SECONDS}s",
-    "idle_in_transaction_session_timeout": f"{SILENCE_SECONDS}s",
+    "idle_in_transaction_session_timeout": f"{IDLE_TIMEOUT_SECONDS}s",
 }
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
-TRIES: Final = 3
+TRANSACTION_ATTEMPTS_MAX: Final = 3
 """The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""
-TRANSIENT: Final = frozenset({"40001", "40P01", "55P03", "57014"})
+TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
 """The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
 
 
-class _Unprepared(Exception):
+class _SchemaNotChecked(Exception):
     """The connection leads to a server or file whose schema has not been checked yet."""
 
-    def __init__(self, place: object) -> None:
+    def __init__(self, database_id: object) -> None:
         super().__init__()
-        self.place = place
+        self.database_id = database_id
 
 
 class _DiskFull(Refusal):
@@ -111,27 +111,31 @@ class SqlStore:
         self._clock = clock
         self._draw = draw
         arguments = engines.postgres_arguments(
-            url, connect_seconds=CONNECT_SECONDS, silence_ms=SILENCE_SECONDS * 1000
+            url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
         )
         is_postgres = self.name == "postgresql"
-        self._engine = self._postgres(url, arguments) if is_postgres else self._sqlite(url)
-        self._work = Threads("store", THREADS[self.name], self._pool_ended)
-        self._renewals = Threads("renew", 1, self._pool_ended)
+        self._engine = (
+            self._open_postgres(url, arguments) if is_postgres else self._open_sqlite(url)
+        )
+        self._work = StoreThreadPool("store", THREADS[self.name], self._pool_ended)
+        self._renewals = StoreThreadPool("renew", 1, self._pool_ended)
         self._pools_left = 2
         self._pools = threading.Lock()
-        self._tell_end: Callable[[], object] = lambda: None
+        self._notify_closed: Callable[[], object] = lambda: None
         self._fence_floor = address.fence_floor
-        self._place: object = None
+        self._database_id: object = None
         self._preparing = threading.Lock()
         self._granted = GrantedHolds()
         self._swept_at = clock.now()
-        self._wakes = Wakes()
-        self._listener = _listener(self._engine, arguments, address.direct, self._wakes, clock)
+        self._wakes = WaiterWakeups()
+        self._listener = _create_listener(
+            self._engine, arguments, address.direct, self._wakes, clock
+        )
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
         work = partial(session_calls.open_session, session=session, ttl_ms=ttl_ms, owner=owner)
-        left_ms = await self._renewals.run(partial(self._decide, work))
+        left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
         await self._renewals.run(self._sweep)
         return left_ms
 
@@ -140,14 +144,14 @@ class SqlStore:
 
         def work(connection: Connection) -> int | None:
             left_ms = session_calls.renew(connection, session)
-            missing = session_calls.missing(connection, session, self._granted.of(session))
+            missing = session_calls.find_lost_holds(connection, session, self._granted.of(session))
             if not self._granted.still_held(session, missing):
                 return left_ms
             session_calls.expire(connection, session)
             return None
 
         try:
-            left_ms = await self._renewals.run(partial(self._decide, work))
+            left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
             if left_ms is None:
                 log.warning("%s has lost a lock that it had granted", self._shown)
                 raise session_gone("expired")
@@ -161,33 +165,35 @@ class SqlStore:
         self._granted.ended(session)
         return await self._run(partial(session_calls.close, session=session))
 
-    async def acquire(self, ask: Ask) -> Granted:
+    async def acquire(self, request: Ask) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
-        async def look(first: bool) -> Granted | Queued:
+        async def poll(first: bool) -> Granted | Queued:
             if not first:
-                waits = await self._read(partial(transactions.peek, ask=ask))
+                waits = await self._read(partial(transactions.peek_waiter, request=request))
                 if waits is not None:
                     return waits
             try:
-                outcome = await self._run(partial(transactions.acquire, ask=ask, first=first))
+                outcome = await self._run(
+                    partial(transactions.acquire, request=request, first=first)
+                )
             except _DiskFull as full:
-                if ask.attempt is None:
+                if request.attempt is None:
                     raise
                 raise Refusal(Code.LIMIT_REACHED, full.detail, limit="disk") from full
             if isinstance(outcome, Refusal):
                 raise outcome
             return outcome
 
-        granted = await decided(
-            ask,
-            look,
+        granted = await wait_for_grant(
+            request,
+            poll,
             wakes=self._wakes,
-            ready=self._ready,
+            ready=self._ensure_listening,
             clock=self._clock,
             draw=self._draw,
         )
-        self._granted.add(ask.session, ask.request_id, granted)
+        self._granted.add(request.session, request.request_id, granted)
         return granted
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
@@ -227,20 +233,20 @@ class SqlStore:
 
     async def read(self, key: str) -> LockView:
         """Return the holder, waiters and closure of one key."""
-        return (await self._read(partial(reads.views, keys=[key])))[0]
+        return (await self._read(partial(reads.read_lock_views, keys=[key])))[0]
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
 
-        def both(connection: Connection) -> list[LockView]:
+        def read_page(connection: Connection) -> list[LockView]:
             keys = reads.keys_in_use(connection, prefix, after, limit)
-            return reads.views(connection, keys) if keys else []
+            return reads.read_lock_views(connection, keys) if keys else []
 
-        return await self._read(both)
+        return await self._read(read_page)
 
     async def time_ms(self) -> int:
         """Return the database's clock in Unix milliseconds."""
-        return await self._read(reads.clock)
+        return await self._read(reads.read_clock_ms)
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
@@ -249,14 +255,14 @@ class SqlStore:
         self._wakes.wake_all()
         # The last thread closes the connections: one that is still in use could not be closed from here.
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
-        self._tell_end = lambda: loop.call_soon_threadsafe(ended.set)
+        self._notify_closed = lambda: loop.call_soon_threadsafe(ended.set)
         self._work.close()
         self._renewals.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await ended.wait()
 
-    async def _ready(self) -> bool:
+    async def _ensure_listening(self) -> bool:
         return self._listener is not None and await self._listener.ready()
 
     def _pool_ended(self) -> None:
@@ -266,27 +272,27 @@ class SqlStore:
         if is_last:
             self._engine.dispose()
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
-                self._tell_end()
+                self._notify_closed()
 
     async def _run(self, work: Callable[[Connection], T]) -> T:
-        return await self._work.run(partial(self._decide, work))
+        return await self._work.run(partial(self._transact_with_retry, work))
 
     async def _read(self, work: Callable[[Connection], T]) -> T:
-        return await self._work.run(partial(self._decide, work, read_only=True))
+        return await self._work.run(partial(self._transact_with_retry, work, read_only=True))
 
     # -- connections
 
-    def _postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
+    def _open_postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
         options: dict[str, Any] = {}
         if url.get_driver_name() == "psycopg":
             options["use_native_hstore"] = False  # saves a catalog query per connection
-        engine = engines.open_postgres(url, arguments, **self._pool(), **options)
-        poolers.settle(engine, SETTINGS)
-        self._place_of: Callable[[Connection], object] = poolers.server_of
+        engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
+        poolers.apply_connection_settings(engine, SETTINGS)
+        self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
         return engine
 
-    def _sqlite(self, url: URL) -> Engine:
-        self._place_of = engines.file_of
+    def _open_sqlite(self, url: URL) -> Engine:
+        self._identify_database = engines.get_file_identity
         return engines.open_sqlite(
             url,
             lock_ms=LOCK_SECONDS * 1000,
@@ -294,33 +300,39 @@ class SqlStore:
             on_replaced=lambda: log.warning(
                 "%s was removed or replaced; locks that were held in it may be lost", self._shown
             ),
-            **self._pool(),
+            **self._pool_options(),
         )
 
-    def _pool(self) -> dict[str, Any]:
+    def _pool_options(self) -> dict[str, Any]:
         return {"pool_size": THREADS[self.name] + 1, "pool_timeout": CONNECT_SECONDS}
 
     # -- on a thread
 
-    def _decide(self, work: Callable[[Connection], T], *, read_only: bool = False) -> T:
+    def _transact_with_retry(
+        self, work: Callable[[Connection], T], *, read_only: bool = False
+    ) -> T:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
-        for _ in range(TRIES):
+        for _ in range(TRANSACTION_ATTEMPTS_MAX):
             try:
                 return self._transaction(work, read_only=read_only)
-            except _Unprepared as elsewhere:
+            except _SchemaNotChecked:
                 with self._preparing:
-                    if self._place != elsewhere.place:
-                        self._place = self._transaction(self._prepare, prepares=True)
+                    if self._database_id != unchecked.database_id:
+                        self._database_id = self._transaction(self._prepare, prepares=True)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
-        raise overloaded(f"the transaction conflicted with others {TRIES} times; retry")
+        raise overloaded(
+            f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
+        )
 
     def _prepare(self, connection: Connection) -> object:
         """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
-        place = self._place_of(connection)
-        schema.create(connection, place if isinstance(place, int) else 0, self._fence_floor)
+        database_id = self._identify_database(connection)
+        schema.create(
+            connection, database_id if isinstance(database_id, int) else 0, self._fence_floor
+        )
         migration.add_records(connection)
-        return place
+        return database_id
 
     def _transaction(
         self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
@@ -328,49 +340,58 @@ class SqlStore:
         try:
             connection = self._engine.connect().execution_options(**{READS: read_only})
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
-            reason = engines.why_not_opened(self._engine.url)
+            reason = engines.diagnose_open_failure(self._engine.url)
             raise NotSent(
-                f"{self._shown} cannot be reached: {reason or _why(error)}",
-                is_lasting=reason is not None or engines.is_for_the_operator(error),
+                f"{self._shown} cannot be reached: {reason or _describe_driver_error(error)}",
+                is_lasting=reason is not None or engines.is_configuration_error(error),
             ) from error
         with connection:
             try:
                 transaction = connection.begin()
-                if not prepares and self._place_of(connection) != self._place:
-                    raise _Unprepared(self._place_of(connection))
+                if not prepares and self._identify_database(connection) != self._database_id:
+                    raise _SchemaNotChecked(self._identify_database(connection))
                 outcome = work(connection)
             except IntegrityError:
                 raise  # leaving the block rolls back
             except DBAPIError as error:
-                raise self._refused(error) from error
+                raise self._classify_error(error) from error
             try:
                 transaction.commit()
             except SQLAlchemyError as error:
                 if isinstance(error, DBAPIError) and engines.is_refused_commit(error):
-                    raise self._refused(error) from error
-                raise NoAnswer(f"{self._shown}, in the middle of COMMIT: {_why(error)}") from error
+                    raise self._classify_error(error) from error
+                raise NoAnswer(
+                    f"{self._shown}, in the middle of COMMIT: {_describe_driver_error(error)}"
+                ) from error
             return outcome
 
-    def _refused(self, error: DBAPIError) -> Exception:
+    def _classify_error(self, error: DBAPIError) -> Exception:
         """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
-        if engines.is_full(error):
-            full = f"the disk of {self._shown} is full: {_why(error)}"
+        if engines.is_disk_full(error):
+            full = f"the disk of {self._shown} is full: {_describe_driver_error(error)}"
             return _DiskFull(Code.OVERLOADED, full, retry_after_ms=RETRY_AFTER_MS, lasting=True)
         if _is_transient(error):
-            return overloaded(_why(error))
-        reason = engines.why_not_opened(self._engine.url)
-        return NotSent(f"{self._shown}: {reason or _why(error)}", is_lasting=reason is not None)
+            return overloaded(_describe_driver_error(error))
+        reason = engines.diagnose_open_failure(self._engine.url)
+        return NotSent(
+            f"{self._shown}: {reason or _describe_driver_error(error)}",
+            is_lasting=reason is not None,
+        )
 
     def _sweep(self) -> None:
         """Delete obsolete rows, logging any failure instead of raising it."""
         try:
-            self._decide(sweeping.sweep)
+            self._transact_with_retry(sweeping.sweep)
         except (NotSent, NoAnswer, Refusal, SQLAlchemyError) as error:
             log.info("could not delete obsolete rows from the lock tables: %s", error)
 
 
-def _listener(
-    engine: Engine, given: dict[str, Any], direct: Direct | None, wakes: Wakes, clock: Clock
+def _create_listener(
+    engine: Engine,
+    given: dict[str, Any],
+    direct: DirectServerAddress | None,
+    wakes: WaiterWakeups,
+    clock: Clock,
 ) -> Any:
     """Create a notification listener with the engine's settings, at `direct` if given, or None without psycopg."""
     if engine.driver != "psycopg":
@@ -387,10 +408,10 @@ def _listener(
 
 def _is_transient(error: DBAPIError) -> bool:
     state = getattr(error.orig, "sqlstate", None)
-    return state in TRANSIENT or "database is locked" in str(error.orig)
+    return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)
 
 
-def _why(error: Exception) -> str:
+def _describe_driver_error(error: Exception) -> str:
     """Return the driver's error message on one line, without SQLAlchemy's additions."""
     original = getattr(error, "orig", None) or error
     return " ".join(str(original).split()) or type(original).__name__

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import delete, func, or_, select, update
 
-from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_REMEMBERED
+from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.sql.migration import has_records
-from holdfast.stores.sql.reads import clock
+from holdfast.stores.sql.reads import read_clock_ms
 from holdfast.stores.sql.records import delete_expired
 from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
 from holdfast.stores.sql.statements import is_alive
@@ -39,19 +39,22 @@ def sweep(connection: Connection) -> None:
     last = select(func.max(locks.c.token)).scalar_subquery()
     # Count rows, since tokens can jump, and keep everything above `previous_horizon`.
     oldest = (
-        select(locks.c.token).order_by(locks.c.token.desc()).offset(PREVIOUS_REMEMBERED).limit(1)
+        select(locks.c.token)
+        .order_by(locks.c.token.desc())
+        .offset(PREVIOUS_HOLDS_RETAINED)
+        .limit(1)
     ).scalar_subquery()
     forgotten = (
         select(locks.c.key)
         .where(
             locks.c.token <= oldest,
-            locks.c.token <= last - PREVIOUS_REMEMBERED,
+            locks.c.token <= last - PREVIOUS_HOLDS_RETAINED,
             or_(locks.c.ended.isnot(None), dead),
         )
         .with_for_update(skip_locked=True)
     )
     if has_records(connection):
-        delete_expired(connection, clock(connection), RECORDS_PER_SWEEP)
+        delete_expired(connection, read_clock_ms(connection), RECORDS_PER_SWEEP)
         # The row of a key in doubt tells the operator how the attempt ended.
         attempts = select(1).where(records.c.key == locks.c.key, records.c.expires_ms.is_(None))
         forgotten = forgotten.where(~attempts.exists())
