@@ -315,7 +315,7 @@ class SqlStore:
         for _ in range(TRANSACTION_ATTEMPTS_MAX):
             try:
                 return self._transaction(work, read_only=read_only)
-            except _SchemaNotChecked:
+            except _SchemaNotChecked as unchecked:
                 with self._preparing:
                     if self._database_id != unchecked.database_id:
                         self._database_id = self._transaction(self._prepare, prepares=True)
