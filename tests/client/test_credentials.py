@@ -164,7 +164,7 @@ def test_nothing_is_shown_where_nothing_is_named() -> None:
     ("changes", "words"),
     [
         ({"HOLDFAST_BEARER": "x"}, "both given"),
-        ({"HOLDFAST_BEARER_FILE": None, "HOLDFAST_BEARER": "a\nb"}, "cannot stand in a header"),
+        ({"HOLDFAST_BEARER_FILE": None, "HOLDFAST_BEARER": "a\nb"}, "invalid in an HTTP header"),
         ({"HOLDFAST_BEARER_FILE": None, "HOLDFAST_BEARER": " "}, "is empty"),
         ({"HOLDFAST_BEARER_FILE": "/none"}, "'/none' cannot be read: No such file"),
         ({"HOLDFAST_CA_FILE": "/none"}, "'/none' is no file of CA certificates"),

@@ -286,7 +286,7 @@ def _a_full_disk(admin: redis.Redis) -> None:
 REFUSALS = {
     "out of memory": (_out_of_memory, "out of memory; free some, or raise maxmemory"),
     "too few replicas": (_too_few_replicas, "fewer replicas than min-replicas-to-write"),
-    "a replica": (_a_replica, "read-only replica; the address must lead to the primary"),
+    "a replica": (_a_replica, "read-only replica; use the address of the primary"),
     "a full disk": (_a_full_disk, "cannot save to its disk"),
 }
 
@@ -394,9 +394,7 @@ async def test_a_server_that_runs_somebodys_script_refuses_at_once(
         while not _is_busy(admin):
             pass  # each round is a call to the server
         async with asyncio.timeout(AT_ONCE_SECONDS):
-            with pytest.raises(
-                holdfast.Unreachable, match="a script of another client keeps it busy"
-            ):
+            with pytest.raises(holdfast.Unreachable, match="busy with another client's script"):
                 await client.acquire_lock("k")
     finally:
         admin.script_kill()

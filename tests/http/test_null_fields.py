@@ -48,9 +48,9 @@ def test_an_optional_field_that_is_null_is_as_if_absent(
 @pytest.mark.parametrize(
     ("encoding", "words"),
     [
-        ("utf-8-sig", "it begins with a byte-order mark; send UTF-8 without one"),
-        ("utf-16", "it begins with a byte-order mark; send UTF-8 without one"),
-        ("utf-16-le", "it is UTF-16; send UTF-8"),
+        ("utf-8-sig", "the body begins with a byte-order mark; send UTF-8 without one"),
+        ("utf-16", "the body begins with a byte-order mark; send UTF-8 without one"),
+        ("utf-16-le", "the body is UTF-16; send UTF-8"),
     ],
 )
 def test_another_encoding_is_named(encoding: str, words: str) -> None:

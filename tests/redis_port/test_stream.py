@@ -122,7 +122,7 @@ async def test_a_caller_who_speaks_http_is_told_where_to_ask(connected: Connecte
     head, _, body = answer.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 400 ")
     assert f"Content-Length: {len(body)}".encode() in head
-    assert "`http` names in cluster.yml" in json.loads(body)["detail"]
+    assert "`http` address in cluster.yml" in json.loads(body)["detail"]
     assert end == "close"
     assert connected.client.asked == []
 

@@ -200,7 +200,7 @@ async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster
     node = cluster.nodes["n3"]
     said = PeerLevels("n1", cluster.names, NEW, "9.9").encode_report(2)
     newer = (
-        r"is of format level 2, and this version of holdfast knows levels up to 1; start the newer"
+        r"has format level 2, but this version of holdfast supports levels up to 1; start the newer"
     )
     with pytest.raises(EngineFailure, match=f"the log of n1 {newer}"):
         node.on_message("n1", said)
@@ -218,7 +218,9 @@ async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster:
     """It has forgotten what level 1 means: somebody left out a version."""
     node = cluster.nodes["n3"]
     node._levels.supported = Levels(lowest=2, highest=3)
-    older = "is of format level 1, and this version of holdfast knows levels from 2 on; upgrade one"
+    older = (
+        "has format level 1, but this version of holdfast supports levels from 2 on; upgrade one"
+    )
     with pytest.raises(EngineFailure, match=f"log entry 9 {older}"):
         node.apply(9, 1, encode_entry(Entry(1, 0)))
     with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {older}"):

@@ -166,6 +166,6 @@ def test_a_node_that_goes_back_after_the_level_was_raised_stops_itself() -> None
     upgrade.versions[victim] = OLD
     server.start()
     upgrade.until(lambda: server.failure is not None)
-    assert "knows levels up to 1; start the newer version" in str(server.failure)
+    assert "supports levels up to 1; start the newer version" in str(server.failure)
     done = upgrade.cluster.done
     upgrade.until(lambda: upgrade.cluster.done > done)

@@ -14,7 +14,7 @@ from typing import Final, Generic, Literal, NoReturn, TypeVar
 import msgspec
 
 from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
-from holdfast.table.operations import ReleaseOutcome
+from holdfast.wire import ReleaseOutcome
 
 # These patterns parse msgspec's error messages; `tests/http` fails if their wording changes.
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?$", re.DOTALL)

@@ -278,7 +278,7 @@ def parse_requirements(require: str | Sequence[str]) -> dict[str, GuaranteeLevel
         kind = _KINDS.get(name)
         if kind is None or not equals:
             raise ValueError(
-                f"invalid requirement {part!r}; write capability=value with one of {', '.join(NAMES)}"
+                f"a requirement must be capability=value with one of {', '.join(NAMES)}; not {part!r}"
             )
         try:
             wanted[name] = kind(value)

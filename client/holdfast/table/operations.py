@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from msgspec import Meta, Struct
 
 from holdfast.table.values import Value
+from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 
 INTEGER_64_MAX: Final = 2**63 - 1
 """The largest integer accepted in an operation, which keeps arithmetic fast."""
@@ -24,7 +25,6 @@ Integer = Annotated[int, Meta(ge=-INTEGER_64_MAX, le=INTEGER_64_MAX)]
 
 Mode = Literal["exclusive", "shared"]
 OnUnclean = Literal["grant", "delay", "refuse"]
-ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 
 
 class _LogStruct(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):

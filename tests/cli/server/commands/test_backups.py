@@ -105,7 +105,7 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
         (bytes(flipped), "SHA-256"),
         (whole[:-1], "the header says"),
         (b"notes" * 200, "wrong magic number"),
-        (impossible, "no hold has a token of the future"),
+        (impossible, "a hold has a token not yet issued"),
     ):
         file.write_bytes(data)
         arguments: tuple[object, ...] = ("backup", "verify", file)

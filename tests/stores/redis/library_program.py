@@ -1,6 +1,6 @@
 """Run by test_redis_versions.py with one version of redis-py before all others on the path: every way in which the store uses it.
 
-    python -W error redis_library_program.py PORT VERSION
+    python -W error library_program.py PORT VERSION
 
 Rule: any warning, and any line in the log, ends it with an error. Prints `done`.
 """

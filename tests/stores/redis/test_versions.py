@@ -13,8 +13,8 @@ import pytest
 
 from servers.absent import cannot_run
 
-ROOT = Path(__file__).parents[2]
-PROGRAM = Path(__file__).parent / "redis_library_program.py"
+ROOT = Path(__file__).parents[3]
+PROGRAM = Path(__file__).parent / "library_program.py"
 INSTALL_SECONDS = 120
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]

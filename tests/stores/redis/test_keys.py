@@ -16,7 +16,7 @@ from holdfast_jepsen.raw_calls import RawResponse, raw_call
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-FIXTURES = Path(__file__).parents[1] / "fixtures" / "redis"
+FIXTURES = Path(__file__).parents[2] / "fixtures" / "redis"
 KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
 """The sessions of the fixture."""
 
