@@ -56,7 +56,7 @@ def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) 
 
 
 def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> None:
-    with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
+    with mock.patch.object(product_views, "holds_before", return_value=iter(())):
         [wrong] = shown.wrong_explanation(machine.state, "k1")
     assert "waits for" in wrong
 

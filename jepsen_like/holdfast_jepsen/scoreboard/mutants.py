@@ -210,7 +210,7 @@ def _as_new(state: Any, origin: Any, operation: Any, session: Any, request: Any,
 
 
 _repeat: Callable[..., Any] = getattr(rules, "repeat")  # noqa: B009 - as `_patched` does
-_decide: Callable[..., Any] = getattr(rules, "_grant_or_enqueue")  # noqa: B009 - as `_patched` does
+_decide: Callable[..., Any] = getattr(rules, "_decide")  # noqa: B009 - as `_patched` does
 _is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "is_open")  # noqa: B009 - as `_patched` does
 
 

@@ -1,4 +1,4 @@
-"""Run by test_redis_versions.py with one version of redis-py before all others on the path: every way in which the store uses it.
+"""Run by test_versions.py with one version of redis-py before all others on the path: every way in which the store uses it.
 
     python -W error library_program.py PORT VERSION
 
