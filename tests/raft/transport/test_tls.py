@@ -48,8 +48,8 @@ class Shown(Certificates):
     def __init__(self, files: CertificateFiles) -> None:
         texts = {name: getattr(files, name).read_text() for name in ("ca", "certificate", "key")}
         self._made = Contexts(
-            certificates._context(ssl.PROTOCOL_TLS_SERVER, files, texts),
-            certificates._context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
+            certificates._build_context(ssl.PROTOCOL_TLS_SERVER, files, texts),
+            certificates._build_context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
         )
 
     def contexts(self) -> Contexts:
