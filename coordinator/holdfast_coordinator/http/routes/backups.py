@@ -7,6 +7,7 @@ serving.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
@@ -55,10 +56,8 @@ class BackupHandlers:
             await self._context.barrier()
             with translate_admin_refusal():
                 head, payload = await self._context.node.open_backup()
-            try:
+            with contextlib.closing(payload):
                 return await self._send_backup(request, head, payload)
-            finally:
-                payload.close()
         finally:
             self._is_sending = False
 

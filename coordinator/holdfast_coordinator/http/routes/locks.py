@@ -15,11 +15,7 @@ from msgspec.structs import replace
 from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceReleaseWithin, ResolveDone
-from holdfast.table.outcomes import (
-    ForceReleased,
-    Granted,
-    Resolved,
-)
+from holdfast.table.outcomes import ForceReleased, Granted, Resolved
 from holdfast.table.scanning import IN_USE, Scan, closed_by
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name

@@ -11,7 +11,7 @@ from holdfast.protocol.views import ClusterView, MemberView
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
-    from holdfast_coordinator.node.report import NodeReport, Vitals
+    from holdfast_coordinator.node.report import NodeReport
     from holdfast_coordinator.node.types import ClusterStatus
 
 
@@ -115,6 +115,7 @@ def build_node_report_view(
 ) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
     vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
+    storage = status.storage
     levels = (report.format_level, report.format_level_min, report.format_level_max)
     return NodeReportView(
         cluster=status.cluster,
@@ -133,20 +134,16 @@ def build_node_report_view(
         stalls=vitals.stalls,
         peers=[PeerView(**asdict(peer)) for peer in report.peers],
         syncs=FsyncStatsView(**asdict(vitals.syncs)),
-        storage=_build_storage_view(status, vitals),
+        storage=StorageView(
+            storage.journal_bytes,
+            storage.log_entries,
+            storage.snapshot_index,
+            vitals.disk_free_bytes,
+        ),
         certificates=[CertificateView(**asdict(each)) for each in vitals.certificates],
         settings=dict(vitals.settings),
-        locks=LockCountsView(
-            *(getattr(counts, name) for name in LockCountsView.__struct_fields__),
-        ),
+        locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
         limits=LimitsView(limits.done_max, limits.done_bytes_max),
-    )
-
-
-def _build_storage_view(status: ClusterStatus, vitals: Vitals) -> StorageView:
-    storage = status.storage
-    return StorageView(
-        storage.journal_bytes, storage.log_entries, storage.snapshot_index, vitals.disk_free_bytes
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib.resources
 import os
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
@@ -139,13 +140,11 @@ def create_app(
         MembershipHandlers(context),
         BackupHandlers(context, timeouts.slow_reader_seconds),
         OverviewHandlers(context),
-        *(
-            (ConsoleHandlers(lambda: [member.http for member in node.status().nodes]),)
-            if console
-            else ()
-        ),
     ):
         app.add_routes(each.routes())
+    if console:
+        files = ConsoleHandlers(lambda: [member.http for member in node.status().nodes])
+        app.add_routes(files.routes())
     _check_routes_have_access_rules(app)
 
     async def stop_watching(app: web.Application) -> None:
@@ -268,6 +267,7 @@ class _ErrorReportingConnection(HttpConnection):
         return response
 
 
+@dataclass(eq=False)
 class HttpServer:
     """A handle to a node's running HTTP server.
 
@@ -275,23 +275,13 @@ class HttpServer:
     limiter, metrics and rate limiter are shared with the Redis port.
     """
 
-    def __init__(
-        self,
-        runner: web.AppRunner,
-        listener: Listener,
-        doors: ConnectionLimiter,
-        metrics: Metrics,
-        rates: Rates,
-        host: str,
-        port: int,
-    ) -> None:
-        self._runner = runner
-        self._listener = listener
-        self.doors = doors
-        self.metrics = metrics
-        self.rates = rates
-        self.host = host
-        self.port = port
+    _runner: web.AppRunner
+    _listener: Listener
+    doors: ConnectionLimiter
+    metrics: Metrics
+    rates: Rates
+    host: str
+    port: int
 
     async def close(self) -> None:
         """Stop listening, and cancel requests that outlast the shutdown grace period; safe to call twice."""
@@ -334,10 +324,7 @@ async def start_http(
         console=console,
     )
     runner = web.AppRunner(
-        app,
-        access_log=None,
-        handler_cancellation=True,
-        shutdown_timeout=shutdown_grace_seconds,
+        app, access_log=None, handler_cancellation=True, shutdown_timeout=shutdown_grace_seconds
     )
     await runner.setup()
     server = runner.server

@@ -8,6 +8,7 @@ exposed to every reader of the metrics. Node state is read at scrape time rather
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector
@@ -65,6 +66,8 @@ class Metrics:
         """The metric label for each quota name."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
+        counter = partial(Counter, registry=self.registry)
+        gauge = partial(Gauge, registry=self.registry)
         self._requests = self._register_histogram(
             "holdfast_http_request_duration_seconds",
             "Time from receiving a request's headers until its response is ready.",
@@ -77,40 +80,31 @@ class Metrics:
             ("outcome",),
             _REQUEST_BUCKETS,
         )
-        self._rejected = Counter(
-            "holdfast_rejected_total",
-            "Rejected requests, by error code.",
-            ("reason",),
-            registry=self.registry,
+        self._rejected = counter(
+            "holdfast_rejected_total", "Rejected requests, by error code.", ("reason",)
         )
         # Create every series at zero, or Prometheus would miss the first increase.
         self._rejected_by = {code.value: self._rejected.labels(code.value) for code in wire.Code}
-        self._limits_reached = Counter(
+        self._limits_reached = counter(
             "holdfast_limit_reached_total",
             "Requests rejected by a limit, by limit name; quotas are labelled by name or number.",
             ("limit",),
-            registry=self.registry,
         )
-        self._watchers = Gauge("holdfast_watchers", "Open event watches.", registry=self.registry)
-        self._streams = Gauge(
-            "holdfast_streams", "Open WebSocket connections.", registry=self.registry
-        )
-        self._watches_ended = Counter(
+        self._watchers = gauge("holdfast_watchers", "Open event watches.")
+        self._streams = gauge("holdfast_streams", "Open WebSocket connections.")
+        self._watches_ended = counter(
             "holdfast_watches_ended_total",
             "Event watches terminated by this node, by reason.",
             ("reason",),
-            registry=self.registry,
         )
-        self._connections = Gauge(
+        self._connections = gauge(
             "holdfast_http_connections",
             "Open client connections, including those in the TLS handshake.",
-            registry=self.registry,
         )
-        self._connections_ended = Counter(
+        self._connections_ended = counter(
             "holdfast_http_connections_ended_total",
             "Client connections rejected or aborted by this node, by reason.",
             ("reason",),
-            registry=self.registry,
         )
         fsync = self._register_histogram(
             "holdfast_journal_fsync_duration_seconds",

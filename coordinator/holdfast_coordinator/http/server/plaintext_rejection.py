@@ -9,16 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast import wire
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.wrong_port import looks_like_http
 from holdfast_coordinator.http.server import problem_responses
 from holdfast_coordinator.http.server.fast_path import encode_http_response
-
-if TYPE_CHECKING:
-    from asyncio import Future
 
 DISCARD_BYTES_MAX: Final = 64 * 1024
 """Request bytes discarded before closing, because unread data causes a TCP reset that can overtake the response."""
@@ -45,19 +42,14 @@ async def reject_if_plaintext(raw: socket.socket, seconds: float) -> bool:
 
 async def _peek_first_bytes(raw: socket.socket, seconds: float) -> bytes:
     loop = asyncio.get_running_loop()
-    readable_future: Future[None] = loop.create_future()
-    loop.add_reader(raw, _mark_readable, readable_future)
+    readable = asyncio.Event()
+    loop.add_reader(raw, readable.set)
     try:
         async with asyncio.timeout(seconds):
-            await readable_future
+            await readable.wait()
     finally:
         loop.remove_reader(raw)
     return raw.recv(4, socket.MSG_PEEK)
-
-
-def _mark_readable(readable_future: Future[None]) -> None:
-    if not readable_future.done():
-        readable_future.set_result(None)
 
 
 def _encode_tls_required_response() -> bytes:

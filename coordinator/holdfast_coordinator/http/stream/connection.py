@@ -266,9 +266,7 @@ class StreamConnection:
         """
         shared, identity = self._shared, self._identity
         if not self._has_all_rights:
-            authorize(
-                identity, frames.get_equivalent_route(entry), frames.get_requested_keys(entry)
-            )
+            authorize(identity, frames.ENTRY_ROUTES[type(entry)], frames.get_requested_keys(entry))
         operation = frames.operation_of(entry, shared.context.machine_limits)
         name = entry.session
         tracked = self._sessions.get(name)
@@ -301,10 +299,10 @@ class StreamConnection:
         """Queue the responses of all newly succeeded operations and record their latency."""
         requests, self.succeeded = self.succeeded, []
         self._pending_requests.difference_update(requests)
-        self._outgoing_entries += frames.build_success_responses(requests)
         metrics = self._shared.context.metrics
         now, started_at, count = metrics.now(), 0.0, 0
         for call in requests:  # requests from one frame share a start time
+            self._outgoing_entries.append(frames.answer_of(call.number, call.outcome))
             if type(call.outcome) is Granted:
                 if call.started_at != started_at:
                     if count:

@@ -8,7 +8,7 @@ whole frame at once; if that fails, the entries are decoded one by one, so that 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -30,7 +30,7 @@ from holdfast.table.outcomes import (
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from holdfast.table import Limits
     from holdfast.table.operations import Operation
@@ -264,11 +264,6 @@ _ENTRY_FIELD_DEFAULTS: Final = {
 """Default values of optional entry fields, by entry type and array index."""
 
 
-def get_equivalent_route(entry: AnyOperationEntry) -> str:
-    """Return the HTTP route equivalent to a stream entry, for looking up its access rule."""
-    return ENTRY_ROUTES[type(entry)]
-
-
 def get_requested_keys(entry: AnyOperationEntry) -> Sequence[str] | None:
     """Return the lock keys of an acquire entry, or None for other entries."""
     if type(entry) is not AcquireEntry:
@@ -333,93 +328,58 @@ def build_members_notice(status: ClusterStatus) -> tuple[Any, ...] | None:
     return (stream_wire.MEMBERS, 0, [node.http for node in status.nodes])
 
 
-class SucceededRequest(Protocol):
-    """The interface of a successful stream request from which a response can be built."""
-
-    @property
-    def number(self) -> int:
-        """The client-chosen number that matches the response to its request."""
-
-    @property
-    def outcome(self) -> Any:
-        """The successful result of the request's operation."""
-
-
-class NumberedOutcome(NamedTuple):
-    """A successful outcome paired with the client's request number."""
-
-    number: int
-    outcome: Any
-
-
 SUCCESS_OUTCOME_TYPES: Final = frozenset(
-    {
-        *(Granted, Released, Renewed, SessionOpened),
-        *(Closed, Cancelled, Completed, Checkpointed),
-    }
+    {Granted, Released, Renewed, SessionOpened, Closed, Cancelled, Completed, Checkpointed}
 )
 
 
 def answer_of(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
     """Build the response entry for one outcome, or return None if the outcome is a failure."""
-    return (
-        build_success_responses([NumberedOutcome(call, outcome)])[0]
-        if type(outcome) in SUCCESS_OUTCOME_TYPES
-        else None
-    )
-
-
-def build_success_responses(calls: Iterable[SucceededRequest]) -> list[tuple[Any, ...]]:
-    """Build the response entries for a batch of successful requests."""
-    payload: list[tuple[Any, ...]] = []
-    for call in calls:
-        number, outcome = call.number, call.outcome
-        kind = type(outcome)
-        if kind is Released:
-            entry: tuple[Any, ...] = (stream_wire.RELEASE, number)
-        elif kind is Granted:
-            # Keys and mode are omitted. Previous holds and checkpoints follow the order of the requested keys.
-            before: list[tuple[Any, ...] | None] = []
-            for each in outcome.previous:
-                if each is None:
-                    before.append(None)
-                elif each.failed:
-                    before.append((each.token, each.ended, each.floor, each.resolved, True))
-                elif each.floor is None and not each.resolved:
-                    before.append((each.token, each.ended))
-                else:
-                    before.append((each.token, each.ended, each.floor, each.resolved))
-            entry = (
-                stream_wire.ACQUIRE,
-                number,
-                outcome.token,
-                outcome.remaining_ms,
-                outcome.fence,
-                outcome.previous_horizon,
-                before,
-            )
-            if outcome.checkpoints or outcome.recovering:
-                checkpoints = [
-                    None if each is None else (each.token, each.value)
-                    for each in outcome.checkpoints or (None,) * len(before)
-                ]
-                entry = (*entry, checkpoints)
-                if outcome.recovering:
-                    entry = (*entry, outcome.recovering)
-        elif kind is Renewed:
-            entry = (stream_wire.RENEW, number, outcome.remaining_ms, outcome.forced)
-        elif kind is SessionOpened:
-            entry = (stream_wire.OPEN, number, outcome.ttl_ms, outcome.remaining_ms)
-        elif kind is Closed:
-            entry = (stream_wire.CLOSE, number, outcome.released)
-        elif kind is Cancelled:
-            entry = (stream_wire.CANCEL, number, outcome.released)
-        elif kind is Completed:
-            entry = (stream_wire.COMPLETE, number, outcome.remaining_ms)
-        else:
-            entry = (stream_wire.CHECKPOINT, number)
-        payload.append(entry)
-    return payload
+    entry: tuple[Any, ...] | None = None
+    if type(outcome) is Released:
+        entry = (stream_wire.RELEASE, call)
+    elif type(outcome) is Granted:
+        # Keys and mode are omitted. Previous holds and checkpoints follow the order of the requested keys.
+        before: list[tuple[Any, ...] | None] = []
+        for each in outcome.previous:
+            if each is None:
+                before.append(None)
+            elif each.failed:
+                before.append((each.token, each.ended, each.floor, each.resolved, True))
+            elif each.floor is None and not each.resolved:
+                before.append((each.token, each.ended))
+            else:
+                before.append((each.token, each.ended, each.floor, each.resolved))
+        entry = (
+            stream_wire.ACQUIRE,
+            call,
+            outcome.token,
+            outcome.remaining_ms,
+            outcome.fence,
+            outcome.previous_horizon,
+            before,
+        )
+        if outcome.checkpoints or outcome.recovering:
+            checkpoints = [
+                None if each is None else (each.token, each.value)
+                for each in outcome.checkpoints or (None,) * len(before)
+            ]
+            entry = (*entry, checkpoints)
+            if outcome.recovering:
+                entry = (*entry, outcome.recovering)
+    elif type(outcome) is Renewed:
+        entry = (stream_wire.RENEW, call, outcome.remaining_ms, outcome.forced)
+    elif type(outcome) is SessionOpened:
+        entry = (stream_wire.OPEN, call, outcome.ttl_ms, outcome.remaining_ms)
+    elif type(outcome) is Closed:
+        entry = (stream_wire.CLOSE, call, outcome.released)
+    elif type(outcome) is Cancelled:
+        entry = (stream_wire.CANCEL, call, outcome.released)
+    elif type(outcome) is Completed:
+        entry = (stream_wire.COMPLETE, call, outcome.remaining_ms)
+    elif type(outcome) is Checkpointed:
+        entry = (stream_wire.CHECKPOINT, call)
+    return entry
 
 
 def refused(call: int, problem: Problem) -> tuple[Any, ...]:
