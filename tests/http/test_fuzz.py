@@ -94,7 +94,8 @@ structured = st.one_of(values, st.dictionaries(fields, values, max_size=8))
 
 def test_every_body_is_fuzzed() -> None:
     known = {name for name in vars(bodies) if name.endswith("Body")}
-    assert {body.__name__ for body, _ in TO_REQUESTS.values()} == known
+    fuzzed = {base for body, _ in TO_REQUESTS.values() for base in body.__mro__}
+    assert {body.__name__ for body in fuzzed if body.__module__ == bodies.__name__} == known
 
 
 def understood(name: str, data: bytes, *, msgpack: bool) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from pathlib import Path
 
 import pytest
 import structlog.testing
@@ -113,8 +114,9 @@ async def test_the_description_names_the_metrics_and_no_others(serve, node):
     shown = set(re.findall(r"^# TYPE holdfast_(\w+) (?!unknown)", text, re.MULTILINE))
     shown = {name for name in shown if not name.endswith("_created")}
     described = yaml.safe_load(read_openapi_document())["paths"]["/metrics"]["get"]["description"]
-    labels = {"holdfast_", "taken", "failed", "superseded", "delay", "in_doubt", "done"}
-    assert set(re.findall(r"`(\w+)`", described)) - labels == shown
+    [page] = re.findall(r"docs/\S+\.md", described)
+    listed = (Path(__file__).parents[3] / page).read_text()
+    assert set(re.findall(r"^\| `holdfast_(\w+)", listed, re.MULTILINE)) == shown
 
 
 async def test_the_metrics_count_and_never_name_a_key(serve, node):

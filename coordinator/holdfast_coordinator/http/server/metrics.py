@@ -215,11 +215,7 @@ class _NodeMetricsCollector(Collector):
         yield build
         gauges = (
             ("raft_leader", "1 on the leader, else 0.", int(status.leader == status.node)),
-            (
-                "raft_leader_known",
-                "1 while this node knows a leader and is connected with it.",
-                int(_has_leader(status, report)),
-            ),
+            ("raft_leader_known", "1 while a leader is reachable.", _has_leader(status, report)),
             ("raft_term", "The present Raft term.", status.term),
             (
                 "raft_commit_lag_entries",
@@ -233,30 +229,18 @@ class _NodeMetricsCollector(Collector):
             ("token_last", "Most recently issued fencing token.", counts.last_token),
             (
                 "log_entries",
-                "Entries of the log on disk, those in a snapshot included.",
+                "Log entries on disk, including snapshotted ones.",
                 storage.log_entries,
             ),
-            (
-                "journal_bytes",
-                "Bytes of the journal's files, reserved space included.",
-                storage.journal_bytes,
-            ),
+            ("journal_bytes", "Journal size, including reserved space.", storage.journal_bytes),
             ("journal_segments", "Number of journal segment files.", storage.journal_segments),
-            (
-                "snapshot_index",
-                "The last log entry in the newest snapshot; 0: none.",
-                storage.snapshot_index,
-            ),
+            ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
-            (
-                "trail_revision",
-                "Revision of the last record of the event log.",
-                event_log.last_revision,
-            ),
+            ("trail_revision", "Revision of the newest event.", event_log.last_revision),
             (
                 "trail_first_revision",
-                "Revision of the oldest retained record of the event log.",
+                "Revision of the oldest kept event.",
                 event_log.first_revision,
             ),
             (
@@ -291,17 +275,9 @@ class _NodeMetricsCollector(Collector):
             ("releases", "Locks released by their holders.", counts.releases_total),
             ("sessions_expired", "Sessions that were not renewed.", counts.sessions_expired_total),
             ("wait_timeouts", "Waits that ended without a grant.", counts.wait_timeouts_total),
-            (
-                "loop_stalls",
-                "Event loop stalls of at least half an election timeout.",
-                report.vitals.stalls,
-            ),
+            ("loop_stalls", "Event loop stalls of half an election timeout.", report.vitals.stalls),
             ("snapshots_sent", "Snapshots that brought a peer up to date.", storage.snapshots_sent),
-            (
-                "snapshots_installed",
-                "Snapshots of a leader that were installed here.",
-                storage.snapshots_installed,
-            ),
+            ("snapshots_installed", "Leader snapshots installed.", storage.snapshots_installed),
             ("forced", "Locks force-released by an operator.", counts.forced_total),
             ("deadlocks", "Acquires rejected to prevent a deadlock.", counts.deadlocks_total),
         )
