@@ -115,8 +115,10 @@ async def test_the_description_names_the_metrics_and_no_others(serve, node):
     shown = {name for name in shown if not name.endswith("_created")}
     described = yaml.safe_load(read_openapi_document())["paths"]["/metrics"]["get"]["description"]
     [page] = re.findall(r"docs/\S+\.md", described)
-    listed = (Path(__file__).parents[3] / page).read_text()
-    assert set(re.findall(r"^\| `holdfast_(\w+)", listed, re.MULTILINE)) == shown
+    listed = (
+        Path(__file__).parents[3] / page
+    ).read_text()  # also lists the client library's metrics
+    assert set(re.findall(r"^\| `holdfast_(?!client_|fence_)(\w+)", listed, re.MULTILINE)) == shown
 
 
 async def test_the_metrics_count_and_never_name_a_key(serve, node):
