@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.errors import require_extras
 from holdfast.cli.options import json_option
 
@@ -17,7 +18,7 @@ DEMO_WORKERS_MAX: Final = 64
 @click.command(short_help="Run payments under faults and compare provider and ledger.")
 @click.option(
     "--messages",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=EXISTING_FILE,
     help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency and optionally refund_id. "
     "Default: a sample in which every message arrives twice.",
 )

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 import holdfast
 import holdfast_demo
+from holdfast.cli import connection
 from holdfast.cli.app import command
-from holdfast.cli.commands import ls, show, status
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -144,8 +144,7 @@ class FakeClient:
 
 def with_client(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> FakeClient:
     client = FakeClient(**answers)
-    for module in (ls, show, status):
-        monkeypatch.setattr(module, "connect", lambda endpoints: client)
+    monkeypatch.setattr(connection, "connect", lambda endpoints: client)
     return client
 
 

@@ -10,8 +10,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from holdfast.cli import connection
 from holdfast.cli.app import command
-from holdfast.cli.commands import ls
 from holdfast.cli.output import create_console
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def test_ctrl_c_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(endpoints: str) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(ls, "connect", interrupted)
+    monkeypatch.setattr(connection, "connect", interrupted)
     result = CliRunner().invoke(command, ["ls"])
     assert (result.exit_code, result.output.strip()) == (130, "")
 
@@ -70,7 +70,7 @@ def test_a_full_disk_is_told_in_a_sentence(monkeypatch: pytest.MonkeyPatch) -> N
     def full(endpoints: str) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", "file")
 
-    monkeypatch.setattr(ls, "connect", full)
+    monkeypatch.setattr(connection, "connect", full)
     result = CliRunner().invoke(command, ["ls"])
     assert (result.exit_code, result.stderr) == (1, "holdfast: file: No space left on device\n")
 

@@ -70,9 +70,10 @@ def describe_request_error(url: str, error: Exception) -> str:
     return f"request to {url} was interrupted: {str(error) or 'timed out'}"
 
 
-def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
+def open_http_session(seconds: float | None, **socket_timeouts: float) -> aiohttp.ClientSession:
     """Open an HTTP session that sends the current command's credentials.
 
+    `seconds` limits each whole request, and `socket_timeouts` are passed to `aiohttp.ClientTimeout`.
     Requires a running event loop and a command with `endpoints_option`. The caller closes the session.
     """
     import aiohttp
@@ -83,6 +84,7 @@ def open_http_session(timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
     connector = aiohttp.TCPConnector(
         ssl=True if credentials.tls is None else credentials.tls, force_close=True
     )
+    timeout = aiohttp.ClientTimeout(seconds, **socket_timeouts)
     return aiohttp.ClientSession(timeout=timeout, headers=headers, connector=connector)
 
 
@@ -130,9 +132,7 @@ async def _post_with_failover(
 
 async def post_or_exit(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
     """Send an admin request and return the response body, or print the error and exit."""
-    import aiohttp
-
-    async with open_http_session(aiohttp.ClientTimeout(total=ADMIN_TIMEOUT_SECONDS)) as http:
+    async with open_http_session(ADMIN_TIMEOUT_SECONDS) as http:
         try:
             return await post_to_cluster(http, parse_node_urls(endpoints), action, body)
         except AdminRequestError as refused:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -33,6 +34,9 @@ class Utf8Text(StringParamType):
         return text
 
 
+EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+FILE_PATH: Final = click.Path(dir_okay=False, path_type=Path)
+EXISTING_DIRECTORY: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 UTF8_TEXT: Final = Utf8Text()
 
 

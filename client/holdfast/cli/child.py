@@ -12,14 +12,11 @@ import os
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
 
 from holdfast.cli.watchdog import Watchdog
 from holdfast.runtime.signals import answered
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,

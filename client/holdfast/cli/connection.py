@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import click
 
 import holdfast
 from holdfast.cli import exit_codes
+from holdfast.cli.errors import Result, run_async
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail
 from holdfast.connection.credentials import (
@@ -127,3 +129,15 @@ def connect_cluster(endpoints: str) -> holdfast.AsyncClient:
 def default_owner() -> str:
     """Return the default lock owner, `hostname:pid`, which identifies the process but not the user."""
     return f"{socket.gethostname()}:{os.getpid()}"
+
+
+def call_client(
+    endpoints: str, call: Callable[[holdfast.AsyncClient], Awaitable[Result]]
+) -> Result:
+    """Connect, make one client call and return its result, or print the error and exit."""
+
+    async def connect_and_call() -> Result:
+        async with connect(endpoints) as client:
+            return await call(client)
+
+    return run_async(connect_and_call())

@@ -7,7 +7,7 @@ as healthy. Clocks are compared only by rate, as precisely as the round-trip tim
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import combinations
 from typing import Any, Final, Literal
 
@@ -300,10 +300,8 @@ def _check_disks(poll: Round) -> list[Finding]:
         syncs, free = report.raw["syncs"], report.raw["storage"]["free_bytes"]
         slow = syncs["p99_us"]
         if syncs["count"] == 0:
-            seen, advice = (
-                "no fsync has been measured yet",
-                "retry after the node has written to its journal",
-            )
+            seen = "no fsync has been measured yet"
+            advice = "retry after the node has written to its journal"
             findings.append(Finding("disk", "warning", (report.node,), seen, advice))
         elif slow > SYNC_US_WARNING:
             seen = (
@@ -457,16 +455,12 @@ def _check_stability(first: Round, second: Round) -> list[Finding]:
         if earlier is None or earlier.raw["boot"] != report.raw["boot"]:
             continue
         if report.raw["leader_changes"] > earlier.raw["leader_changes"]:
-            seen, advice = (
-                "the leader changed during the check",
-                "if this recurs, check for slow disks, CPU overload and network problems",
-            )
+            seen = "the leader changed during the check"
+            advice = "if this recurs, check for slow disks, CPU overload and network problems"
             findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
         if report.raw["stalls"] > earlier.raw["stalls"]:
-            seen, advice = (
-                "the node's process stalled for half an election timeout",
-                "give the node a dedicated CPU core",
-            )
+            seen = "the node's process stalled for half an election timeout"
+            advice = "give the node a dedicated CPU core"
             findings.append(Finding("stalls", "warning", (report.node,), seen, advice))
     return findings
 
@@ -492,10 +486,4 @@ _CHECKS: Final[Sequence[Callable[[Round], list[Finding]]]] = (
 
 def finding_to_json(finding: Finding) -> dict[str, Any]:
     """Convert a health check finding to its `--json` representation."""
-    return {
-        "check": finding.check,
-        "severity": finding.severity,
-        "nodes": list(finding.nodes),
-        "seen": finding.seen,
-        "advice": finding.advice or None,
-    }
+    return asdict(finding) | {"nodes": list(finding.nodes), "advice": finding.advice or None}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Coroutine, Iterator
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -14,9 +15,6 @@ from holdfast.cli.output import fail, print_notice
 from holdfast.connection.credentials import ENV_BEARER
 from holdfast.extras import install_command
 from holdfast.wire import Code
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
 
 Result = TypeVar("Result")
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    import holdfast
+import holdfast
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:

@@ -11,8 +11,9 @@ import os
 import shlex
 import signal
 import sys
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -28,10 +29,6 @@ from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice
 from holdfast.options import LockKeywords
 from holdfast.runtime.boot_clock import boot_seconds
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
 
 TTL_SECONDS_DEFAULT: Final = 10.0
 GRACE_SECONDS_DEFAULT: Final = 5.0

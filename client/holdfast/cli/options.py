@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 import click
 
 from holdfast import wire
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from holdfast.cli.arguments import SecondsRange
 
 CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
 
@@ -57,3 +55,15 @@ def reason_option(command: CommandFunction) -> CommandFunction:
         metavar="TEXT",
         help="The reason, recorded in the lock's history.",
     )(command)
+
+
+def wait_option(default: float, help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Return a decorator that adds `--wait`, a timeout in seconds, to an admin command."""
+    return click.option(
+        "--wait",
+        "wait_seconds",
+        type=SecondsRange(0),
+        default=default,
+        show_default=True,
+        help=help_text,
+    )

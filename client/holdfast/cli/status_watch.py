@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from rich.live import Live
 from rich.table import Table
@@ -18,10 +19,6 @@ import holdfast
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.output import create_console, create_table, print_json, print_line
 from holdfast.cli.rounds import collect_reports, has_quorum
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
 

@@ -15,10 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-from typing import TYPE_CHECKING, Final, Self
-
-if TYPE_CHECKING:
-    from types import TracebackType
+from typing import Final, Self
 
 SHELL: Final = "/bin/sh"
 _SCRIPT: Final = """
@@ -69,12 +66,7 @@ class Watchdog:
         self._is_watching = True
         self._send_line(f"{group}\n")
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Dismiss the watchdog process and wait for it to exit."""
         if self._is_watching:
             self._send_line("ended\n")

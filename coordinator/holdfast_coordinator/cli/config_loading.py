@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from holdfast.cli import exit_codes
+from holdfast.cli.arguments import FILE_PATH
 from holdfast.cli.errors import require_extras
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail, print_notice
@@ -29,7 +30,7 @@ def config_option(help_text: str) -> Callable[[CommandFunction], CommandFunction
     return click.option(
         "--config",
         "config_path",
-        type=click.Path(dir_okay=False, path_type=Path),
+        type=FILE_PATH,
         envvar="HOLDFAST_CONFIG",
         show_envvar=True,
         help=help_text,

@@ -236,9 +236,7 @@ async def reconcile_over_http(
     removes: bool,
 ) -> list[str]:
     """Make the membership of the running cluster at `urls` match `wanted`, or raise `MembershipChangeError`."""
-    import aiohttp
-
-    async with open_http_session(aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)) as http:
+    async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
             api = HttpMembershipApi(http, urls, wait_seconds)
             return await reconcile_members(cluster, wanted, api, report_progress, removes=removes)

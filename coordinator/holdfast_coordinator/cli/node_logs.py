@@ -8,12 +8,9 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from typing import IO, TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
-
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import IO, Any, Final
 
 FILE_BYTES_MAX: Final = 1 << 20
 """Size above which a log file is truncated at node start; enough for thousands of starts."""

@@ -366,10 +366,7 @@ async def replace_over_http(
     plan: ReplacementPlan, wait_seconds: float, report_progress: Callable[[str], None]
 ) -> None:
     """Replace a node of a running cluster, or raise `UnsafeReplacementError`."""
-    import aiohttp
-
-    timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)
-    async with open_http_session(timeout) as http:
+    async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         await replace_machine(
             plan, HttpReplacementApi(http, plan.addresses, wait_seconds), report_progress
         )

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from holdfast.cli import exit_codes
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
 
 RESTART_SECONDS_MIN: Final = 1.0
 """Initial restart delay: time to read the message, yet a killed leader is back within an election or two."""
@@ -37,22 +34,18 @@ class ChildProcess(Protocol):
     @property
     def pid(self) -> int:
         """The node's process ID."""
-        ...
 
     async def wait(self) -> int:
         """Wait for the process to exit and return its status (negative for a signal).
 
         May be awaited concurrently, and again after the exit.
         """
-        ...
 
     def terminate(self) -> None:
         """Request a graceful exit unless the process has already exited."""
-        ...
 
     def kill(self) -> None:
         """Kill the process unless it has already exited."""
-        ...
 
 
 class NodeLauncher(Protocol):
@@ -60,19 +53,15 @@ class NodeLauncher(Protocol):
 
     def now(self) -> float:
         """Return monotonic time in seconds."""
-        ...
 
     async def sleep(self, seconds: float) -> None:
         """Sleep for the given number of seconds."""
-        ...
 
     async def start(self, node: str) -> ChildProcess:
         """Start a node's process, or raise OSError."""
-        ...
 
     async def is_ready(self, node: str) -> bool:
         """Return whether the node reports that it can serve requests; False if it does not respond."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,9 +15,9 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import lock_runner
+from holdfast.cli import connection, lock_runner
 from holdfast.cli.app import command
-from holdfast.cli.commands import closed, explain, force, history, ls, resolve, show, watch
+from holdfast.cli.commands import history, watch
 from holdfast.protocol.export import export
 from holdfast.results.closed import closed_page_of
 from holdfast.results.explanation import explanation_of
@@ -190,7 +190,7 @@ class FakeWatch:
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
     fake = FakeClient()
-    for module in (explain, history, force, resolve, ls, show, closed, watch):
+    for module in (connection, history, watch):
         monkeypatch.setattr(module, "connect", lambda _: fake)
     return fake
 

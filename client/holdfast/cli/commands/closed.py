@@ -7,9 +7,7 @@ from typing import Literal
 
 import click
 
-import holdfast
-from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.connection import call_client, endpoints_option
 from holdfast.cli.formatting import describe_end
 from holdfast.cli.options import json_option, pagination_options
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
@@ -39,7 +37,9 @@ def closed(
     A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
     marks it done.
     """
-    page = run_async(_list_closed_keys(endpoints, prefix, by, limit, after))
+    page = call_client(
+        endpoints, lambda client: client.closures(prefix, by=by, limit=limit, after=after)
+    )
     if as_json:
         print_json(page.raw)
         return
@@ -51,14 +51,3 @@ def closed(
     create_console().print(table)
     if page.next is not None:
         print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
-
-
-async def _list_closed_keys(
-    endpoints: str,
-    prefix: str,
-    by: Literal["delay", "in_doubt", "done"] | None,
-    limit: int,
-    after: str | None,
-) -> holdfast.ClosedPage:
-    async with connect(endpoints) as client:
-        return await client.closures(prefix, by=by, limit=limit, after=after)

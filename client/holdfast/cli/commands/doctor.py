@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.connection import connect_cluster, endpoints_option
 from holdfast.cli.diagnosis import (
     SYNC_US_BAD,
@@ -48,7 +48,7 @@ SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 )
 @click.option(
     "--data-dir",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=EXISTING_DIRECTORY,
     help="Also measure the fsync latency of this local directory.",
 )
 @endpoints_option

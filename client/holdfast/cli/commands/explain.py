@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
-from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
+import holdfast
+from holdfast.cli.connection import call_client, endpoints_option
 from holdfast.cli.formatting import (
     format_in_doubt_advice,
     format_late_write,
@@ -17,9 +15,6 @@ from holdfast.cli.formatting import (
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
-if TYPE_CHECKING:
-    import holdfast
-
 
 @click.command(short_help="Explain who holds a lock and what blocks each waiter.")
 @click.argument("key")
@@ -27,7 +22,7 @@ if TYPE_CHECKING:
 @json_option
 def explain(key: str, endpoints: str, as_json: bool) -> None:
     """Show the holders of KEY, what blocks each waiter, and past wait and hold times."""
-    explanation = run_async(_fetch_explanation(endpoints, key))
+    explanation = call_client(endpoints, lambda client: client.explain(key))
     if as_json:
         print_json(explanation.raw)
         return
@@ -60,8 +55,3 @@ def format_grant_statistics(explanation: holdfast.Explanation) -> str:
     if explanation.held is not None:
         text += f"; held {explanation.held.median:.3f} s (median), {explanation.held.longest:.3f} s at most"
     return text
-
-
-async def _fetch_explanation(endpoints: str, key: str) -> holdfast.Explanation:
-    async with connect(endpoints) as client:
-        return await client.explain(key)

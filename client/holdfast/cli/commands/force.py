@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
-from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.connection import call_client, endpoints_option
 from holdfast.cli.ledger_extra import raise_ledger_floor, require_ledger
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
-
-if TYPE_CHECKING:
-    import holdfast
 
 
 @click.command(short_help="Forcibly release another owner's lock.")
@@ -56,7 +50,11 @@ def force(
     """
     if ledger is not None:
         require_ledger()
-    ended = run_async(_force_release(endpoints, key, reason, operator, token))
+    ended = call_client(
+        endpoints,
+        lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
+    )
+    print_notice(f"lock released; if a later step fails, retry with --token {ended.tokens[-1]}")
     floor_raised = None if ledger is None else raise_ledger_floor(ledger, key, ended.floor)
     if as_json:
         print_json(
@@ -75,13 +73,3 @@ def force(
             if floor_raised
             else "the ledger has seen a newer holder and already rejects older fencing tokens"
         )
-
-
-async def _force_release(
-    endpoints: str, key: str, reason: str, operator: str, token: int | None
-) -> holdfast.Forced:
-    async with connect(endpoints) as client:
-        forced = await client.force_release(key, reason=reason, operator=operator, token=token)
-        last_token = forced.tokens[-1]
-        print_notice(f"lock released; if a later step fails, retry with --token {last_token}")
-        return forced

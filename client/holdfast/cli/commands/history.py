@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import DefaultCommandGroup
+from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_async
 from holdfast.cli.formatting import format_late_write, format_record
@@ -123,7 +123,7 @@ async def _print_history(
 
 
 @history.command("export", short_help="Export all retained events to a file.")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=FILE_PATH)
 @click.option(
     "--after", type=click.IntRange(0), default=0, help="Export the events after this revision."
 )
@@ -160,7 +160,7 @@ async def _download_history(endpoints: str, file: Path, after: int) -> None:
 
 
 @history.command("verify", short_help="Verify that an exported file is unmodified.")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=EXISTING_FILE)
 @json_option
 def verify_export(file: Path, as_json: bool) -> None:
     """Verify offline that no record of an exported history FILE was changed, removed or inserted.

@@ -6,9 +6,7 @@ import shlex
 
 import click
 
-import holdfast
-from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.connection import call_client, endpoints_option
 from holdfast.cli.options import json_option, pagination_options
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
 from holdfast.reading.escaping import escaped
@@ -21,7 +19,9 @@ from holdfast.reading.escaping import escaped
 @json_option
 def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:
     """List the locks whose keys start with PREFIX (default: all), sorted by key."""
-    page = run_async(_list_locks(endpoints, prefix, limit, after))
+    page = call_client(
+        endpoints, lambda client: client.list_locks(prefix, limit=limit, after=after)
+    )
     if as_json:
         print_json(page.raw)
         return
@@ -40,10 +40,3 @@ def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool
     create_console().print(table)
     if page.next is not None:
         print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
-
-
-async def _list_locks(
-    endpoints: str, prefix: str, limit: int, after: str | None
-) -> holdfast.LockPage:
-    async with connect(endpoints) as client:
-        return await client.list_locks(prefix, limit=limit, after=after)

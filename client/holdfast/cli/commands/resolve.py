@@ -8,8 +8,7 @@ import msgspec
 from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.connection import call_client, endpoints_option
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice
 
@@ -72,13 +71,12 @@ def resolve(
     if retain is not None and result is None:
         raise click.UsageError("--retain needs --result; omit both to reopen the key")
 
-    async def send() -> bool:
-        async with connect(endpoints) as client:
-            return await client.resolve(
-                key, token=token, reason=reason, operator=operator, result=result, retain=retain
-            )
-
-    resolved = run_async(send())
+    resolved = call_client(
+        endpoints,
+        lambda client: client.resolve(
+            key, token=token, reason=reason, operator=operator, result=result, retain=retain
+        ),
+    )
     if as_json:
         print_json({"resolved": resolved})
     elif resolved and result is None:

@@ -9,7 +9,7 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import ENDPOINTS_DEFAULT, connect, endpoints_option
+from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client, endpoints_option
 from holdfast.cli.errors import run_async
 from holdfast.cli.options import json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
@@ -41,7 +41,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         if not run_async(watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)):
             raise click.exceptions.Exit(exit_codes.UNREACHABLE)
         return
-    views = run_async(_fetch_statuses(endpoints))
+    views = call_client(endpoints, lambda client: client.statuses())
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
         responses.values(),
@@ -63,11 +63,6 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
 
 StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
-
-
-async def _fetch_statuses(endpoints: str) -> StatusByUrl:
-    async with connect(endpoints) as client:
-        return await client.statuses()
 
 
 def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[str, Any]:

@@ -63,10 +63,7 @@ async def _probe_consoles(addresses: tuple[str, ...]) -> tuple[list[tuple[str, i
 
     Returns the (URL, HTTP status) of each responding node, ready nodes first, and the error messages of the rest.
     """
-    import aiohttp
-
-    timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT_SECONDS)
-    async with open_http_session(timeout) as http:
+    async with open_http_session(PROBE_TIMEOUT_SECONDS) as http:
         found = await asyncio.gather(*(_probe_console(http, address) for address in addresses))
     reachable = [each for each in found if not isinstance(each, str)]
     errors = [each for each in found if isinstance(each, str)]

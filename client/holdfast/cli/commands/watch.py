@@ -8,7 +8,7 @@ import errno
 import os
 import stat
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import click
 
@@ -18,9 +18,6 @@ from holdfast.cli.errors import run_async
 from holdfast.cli.formatting import format_record
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line, print_notice
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @click.command(short_help="Stream lock events as they happen.")

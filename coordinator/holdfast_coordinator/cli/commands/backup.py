@@ -17,7 +17,7 @@ from holdfast.cli.admin_api import (
     open_http_session,
     parse_node_urls,
 )
-from holdfast.cli.arguments import DefaultCommandGroup
+from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import fail_on
 from holdfast.cli.options import json_option
@@ -51,7 +51,7 @@ def backup() -> None:
 
 
 @backup.command("create", short_help="Write and verify a backup.")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=FILE_PATH)
 @endpoints_option
 @json_option
 def create(file: Path, endpoints: str, as_json: bool) -> None:
@@ -83,7 +83,7 @@ def create(file: Path, endpoints: str, as_json: bool) -> None:
 
 
 @backup.command("verify", short_help="Verify that a backup can be restored.")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=EXISTING_FILE)
 @json_option
 def verify(file: Path, as_json: bool) -> None:
     """Verify the checksum of the backup FILE, load its state, and check the state's invariants.
@@ -109,10 +109,9 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
     import aiohttp
 
     message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
-    timeout = aiohttp.ClientTimeout(
-        total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
-    )
-    async with open_http_session(timeout) as http:
+    async with open_http_session(
+        None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
+    ) as http:
         for endpoint in parse_node_urls(endpoints):
             url = f"{endpoint}{wire.API_PREFIX}/cluster/backup"
             try:

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
+from holdfast.cli.arguments import FILE_PATH
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
 from holdfast_coordinator.cli.config_loading import (
@@ -30,7 +31,7 @@ def config() -> None:
 @click.argument(
     "file",
     default=CONFIG_FILE_NAME,
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=FILE_PATH,
     metavar="[FILE]",
 )
 @handle_server_errors()
@@ -59,7 +60,7 @@ def init(file: Path) -> None:
 
 
 @config.command("check", short_help="Validate a configuration file.")
-@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", required=False, type=FILE_PATH)
 @config_option("The file to validate if FILE is omitted (default: cluster.yml).")
 @json_option
 @handle_server_errors()

@@ -7,18 +7,11 @@ from typing import Any
 
 import click
 
+from holdfast.cli.arguments import EXISTING_DIRECTORY
 from holdfast.cli.errors import fail_on
-from holdfast.cli.options import CommandFunction, json_option
+from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_verified
 from holdfast_coordinator.cli.config_loading import handle_server_errors
-
-
-def _directory_argument(command: CommandFunction) -> CommandFunction:
-    return click.argument(
-        "directory",
-        metavar="DIR",
-        type=click.Path(exists=True, file_okay=False, path_type=Path),
-    )(command)
 
 
 @click.group(short_help="Inspect a node's Raft log on disk.")
@@ -27,7 +20,7 @@ def journal() -> None:
 
 
 @journal.command("verify", short_help="Verify and summarize a journal.")
-@_directory_argument
+@click.argument("directory", metavar="DIR", type=EXISTING_DIRECTORY)
 @json_option
 @handle_server_errors()
 def verify(directory: Path, as_json: bool) -> None:
@@ -46,7 +39,7 @@ def verify(directory: Path, as_json: bool) -> None:
 
 
 @journal.command("dump", short_help="Show the entries of a journal.")
-@_directory_argument
+@click.argument("directory", metavar="DIR", type=EXISTING_DIRECTORY)
 @click.option("--from", "first", type=click.IntRange(1), help="The first index to show.")
 @click.option("--to", "last", type=click.IntRange(1), help="The last index to show.")
 @json_option

@@ -6,7 +6,8 @@ The leader rejects unsafe changes; these commands only print its reason.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -18,10 +19,9 @@ from holdfast.cli.admin_api import (
     parse_node_urls,
     post_or_exit,
 )
-from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS, endpoints_option
 from holdfast.cli.errors import fail_on
-from holdfast.cli.options import json_option
+from holdfast.cli.options import json_option, wait_option
 from holdfast.cli.output import (
     create_console,
     create_table,
@@ -38,9 +38,6 @@ from holdfast_coordinator.cli.membership import (
     reconcile_over_http,
 )
 from holdfast_coordinator.cli.replacement import PollTimer, addresses_by_node, plan_replacement
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @click.group(invoke_without_command=True, short_help="List, add or remove cluster members.")
@@ -75,14 +72,7 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
 @click.option("--raft", metavar="HOST:PORT", help="The node's address for Raft traffic.")
 @click.option("--http", metavar="URL", help="The node's URL for clients.")
 @config_option("Read omitted addresses from this file (default: cluster.yml).")
-@click.option(
-    "--wait",
-    "wait_seconds",
-    type=SecondsRange(0),
-    default=600.0,
-    show_default=True,
-    help="Time to wait for NODE to become a voter; 0 returns immediately.",
-)
+@wait_option(600.0, "Time to wait for NODE to become a voter; 0 returns immediately.")
 @endpoints_option
 @json_option
 def add(
@@ -153,14 +143,7 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
 @click.option(
     "--remove", "removes", is_flag=True, help="Also remove members that FILE does not name."
 )
-@click.option(
-    "--wait",
-    "wait_seconds",
-    type=SecondsRange(0),
-    default=1800.0,
-    show_default=True,
-    help="Timeout for the whole membership change.",
-)
+@wait_option(1800.0, "Timeout for the whole membership change.")
 @endpoints_option
 @json_option
 @click.pass_context
@@ -216,9 +199,7 @@ async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
 
 
 async def _fetch_view_or_exit(endpoints: str) -> dict[str, Any] | None:
-    import aiohttp
-
-    async with open_http_session(aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS)) as http:
+    async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
             return await fetch_leader_view(http, parse_node_urls(endpoints))
         except AdminRequestError as refused:

@@ -8,10 +8,10 @@ from pathlib import Path
 import click
 
 from holdfast.cli.admin_api import post_or_exit
-from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import fail_on
-from holdfast.cli.options import json_option
+from holdfast.cli.options import json_option, wait_option
 from holdfast.cli.output import print_json, print_notice
 from holdfast_coordinator.cli.config_loading import load_config
 from holdfast_coordinator.cli.replacement import (
@@ -26,7 +26,7 @@ from holdfast_coordinator.cli.replacement import (
 @click.option(
     "--config",
     "config_path",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=EXISTING_FILE,
     help="The updated cluster.yml, already copied to every machine, if NODE moves to a new address.",
 )
 @click.option(
@@ -35,14 +35,7 @@ from holdfast_coordinator.cli.replacement import (
     metavar="NAME",
     help="With --config: another node that is known to be down. May be repeated.",
 )
-@click.option(
-    "--wait",
-    "wait_seconds",
-    type=SecondsRange(0),
-    default=60.0,
-    show_default=True,
-    help="With --config: time to wait for NODE to start and catch up.",
-)
+@wait_option(60.0, "With --config: time to wait for NODE to start and catch up.")
 @endpoints_option
 @json_option
 def replace_node(

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
+from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.errors import fail_on
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
@@ -20,9 +21,7 @@ from holdfast_coordinator.cli.config_loading import (
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
-@click.argument(
-    "file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
-)
+@click.argument("file", required=False, type=EXISTING_FILE)
 @click.option(
     "--without-backup",
     is_flag=True,

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
+from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
 from holdfast_coordinator.cli.config_loading import handle_server_errors
@@ -18,7 +19,7 @@ def snapshot() -> None:
 
 
 @snapshot.command("inspect", short_help="Verify and summarize a snapshot file.")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=EXISTING_FILE)
 @json_option
 @handle_server_errors()
 def inspect(file: Path, as_json: bool) -> None:

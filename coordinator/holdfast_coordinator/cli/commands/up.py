@@ -6,9 +6,11 @@ import asyncio
 import shlex
 import shutil
 import signal
+import ssl
 import sys
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -36,11 +38,6 @@ from holdfast_coordinator.cli.processes import (
     find_port_conflict,
 )
 from holdfast_coordinator.cli.supervisor import Supervisor, SupervisorEvent
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Sequence
-
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DATA_FOLDER: Final = Path("data")
@@ -101,18 +98,12 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
             lambda name: bootstrap_check.is_awaiting_admission(loaded.node(name).data_dir),
         )
     )
-    raise click.exceptions.Exit(
-        asyncio.run(
-            _supervise(
-                nodes,
-                build_serve_command(path.absolute(), bootstrap=bootstrap),
-                report,
-                logs,
-                restart=not no_restart,
-                tls=create_readiness_tls_context(loaded),
-            )
-        )
+    command = build_serve_command(path.absolute(), bootstrap=bootstrap)
+    tls = create_readiness_tls_context(loaded)
+    exit_code = asyncio.run(
+        _supervise(nodes, command, report, logs, restart=not no_restart, tls=tls)
     )
+    raise click.exceptions.Exit(exit_code)
 
 
 def _find_or_create_config(explicit_path: Path | None) -> Path:
