@@ -76,12 +76,19 @@ class MessageQueue:
 
     def ack(self, number: int, now: float) -> bool:
         """Acknowledge a delivery; return False if it had already expired or ended."""
-        return self._settle(number, now)
+        self._requeue_expired(now)
+        lease = self._leases.pop(number, None)
+        if lease is None:
+            return False
+        self.settled += 1
+        self._unsettled_by_key[lease.delivery.message.lock_key] -= 1
+        self._open_orders[lease.delivery.message.order] -= 1
+        return True
 
     def reject(self, number: int, now: float, reason: str) -> bool:
         """Dead-letter the message of a delivery; return False if the delivery had already ended."""
         lease = self._leases.get(number)
-        if not self._settle(number, now) or lease is None:
+        if not self.ack(number, now) or lease is None:
             return False
         self.rejected[lease.delivery.index] = reason
         return True
@@ -116,16 +123,6 @@ class MessageQueue:
     def has_work_besides(self, lock_key: str | None) -> bool:
         """Return whether any unsettled message has a lock key other than `lock_key`."""
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
-
-    def _settle(self, number: int, now: float) -> bool:
-        self._requeue_expired(now)
-        lease = self._leases.pop(number, None)
-        if lease is None:
-            return False
-        self.settled += 1
-        self._unsettled_by_key[lease.delivery.message.lock_key] -= 1
-        self._open_orders[lease.delivery.message.order] -= 1
-        return True
 
     def _requeue_expired(self, now: float) -> None:
         """Move messages whose delay or visibility timeout has expired to the front of the queue."""

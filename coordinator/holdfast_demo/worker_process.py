@@ -67,11 +67,6 @@ class WorkerProcess:
             raise
         return worker
 
-    @property
-    def pid(self) -> int:
-        """The process id of the worker."""
-        return self._process.pid
-
     async def receive(self) -> dict[str, Any]:
         """Return the next message of the worker. Raises `link.LinkClosed` when it has ended."""
         return await link.receive(self._tasks[0])

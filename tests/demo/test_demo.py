@@ -207,11 +207,11 @@ async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
 
     async def play(*_):
         asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGINT)
-        await runner._until_cancelled()
+        await runner._wait_until_cancelled()
         return "the report"
 
-    monkeypatch.setattr(runner, "_play", play)
-    ended = runner._run_until_signalled(None, None, tmp_path, None, runner._Output())
+    monkeypatch.setattr(runner, "_run_scenario", play)
+    ended = runner._run_until_signalled(None, None, tmp_path, None, runner._PipeAwareConsole())
     assert await ended == "the report"
 
 
@@ -221,12 +221,12 @@ async def test_a_demo_that_nobody_reads_ends_as_with_ctrl_c(monkeypatch, tmp_pat
     os.close(read_end)
     with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", unread)
-        out = runner._Output()
+        out = runner._PipeAwareConsole()
 
         async def play(*_):
             out.print("w1: FROZEN")
             await asyncio.get_running_loop().create_future()
 
-        patched.setattr(runner, "_play", play)
+        patched.setattr(runner, "_run_scenario", play)
         with pytest.raises(runner._Interrupted):
             await runner._run_until_signalled(None, None, tmp_path, None, out)

@@ -27,13 +27,7 @@ from holdfast_coordinator.config import file as config_file
 from holdfast_coordinator.config import nodes as config_nodes
 from holdfast_coordinator.config import quotas as config_quotas
 from holdfast_coordinator.config.exposure import INSECURE as INSECURE
-from holdfast_coordinator.config.file import (
-    NodeSection,
-    QuotaSection,
-    RaftTlsSection,
-    SnapshotsSection,
-    TimingSection,
-)
+from holdfast_coordinator.config.file import NodeSection, QuotaSection, RaftTlsSection
 from holdfast_coordinator.config.http_settings import HttpTls, HttpTlsSection
 from holdfast_coordinator.config.nodes import parse_address
 from holdfast_coordinator.config.secrets import ENV_SECRET as ENV_SECRET
@@ -51,6 +45,7 @@ from holdfast_coordinator.config.types import (
     Timing,
     TlsSettings,
     check_name,
+    check_range,
 )
 from holdfast_coordinator.logs import LogFile
 
@@ -90,8 +85,8 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     http_tls: HttpTlsSection | None = None
     access: AccessFile | None = None
     insecure: str | None = None
-    timing: TimingSection = TimingSection()
-    snapshots: SnapshotsSection = SnapshotsSection()
+    timing: Timing = Timing()
+    snapshots: SnapshotThresholds = SnapshotThresholds()
     limits: dict[str, Any] = {}
     quotas: list[QuotaSection] = []
     log: LogFile = LogFile()
@@ -123,11 +118,8 @@ def load(path: Path, environ: Mapping[str, str]) -> ClusterConfig:
 def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterConfig:
     raw = config_file.parse_config(path, text, ClusterFile)
     check_name(path, "$.cluster", raw.cluster)
-    if not 0 <= raw.incarnation <= INCARNATION_MAX:
-        detail = f"{raw.incarnation} is outside 0 to {INCARNATION_MAX}"
-        raise ConfigError(path, "$.incarnation", detail)
-    if not 0 <= raw.epoch <= wire.INTEGER_MAX:
-        raise ConfigError(path, "$.epoch", f"{raw.epoch} is outside 0 to {wire.INTEGER_MAX}")
+    check_range(path, "$.incarnation", raw.incarnation, 0, INCARNATION_MAX)
+    check_range(path, "$.epoch", raw.epoch, 0, wire.INTEGER_MAX)
     data_dir, warnings = _resolve_data_dir(path, raw.data_dir)
     nodes = config_nodes.validate_nodes(path, raw.nodes, data_dir)
     timing = bounds.validate_timing(path, raw.timing)

@@ -12,12 +12,12 @@ from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST, LOWEST
 from holdfast_coordinator.config import values
-from holdfast_coordinator.config.file import SnapshotsSection, TimingSection
 from holdfast_coordinator.config.types import (
     ConfigError,
     HttpLimits,
     SnapshotThresholds,
     Timing,
+    check_range,
     did_you_mean,
 )
 
@@ -40,13 +40,11 @@ SNAPSHOTS_MAX: Final = 1_000_000
 """Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
 
 
-def validate_timing(path: Path, raw: TimingSection) -> Timing:
+def validate_timing(path: Path, raw: Timing) -> Timing:
     """Validate the heartbeat interval and the election timeouts, or raise `ConfigError`."""
-    for name in TimingSection.__struct_fields__:
+    for name in Timing.__struct_fields__:
         value = getattr(raw, name)
-        if not HEARTBEAT_MS_MIN <= value <= TIMING_MS_MAX:
-            detail = f"{value} is outside {HEARTBEAT_MS_MIN} to {TIMING_MS_MAX} ms"
-            raise ConfigError(path, f"$.timing.{name}", detail)
+        check_range(path, f"$.timing.{name}", value, HEARTBEAT_MS_MIN, TIMING_MS_MAX, " ms")
     if raw.election_ms_min <= ELECTION_PER_HEARTBEAT_MIN * raw.heartbeat_ms:
         detail = (
             f"{raw.election_ms_min} is not more than {ELECTION_PER_HEARTBEAT_MIN} heartbeats of "
@@ -59,24 +57,21 @@ def validate_timing(path: Path, raw: TimingSection) -> Timing:
             "raise it, because equal election timeouts split every vote"
         )
         raise ConfigError(path, "$.timing.election_ms_max", detail)
-    return Timing(raw.heartbeat_ms, raw.election_ms_min, raw.election_ms_max)
+    return raw
 
 
-def validate_snapshots(path: Path, raw: SnapshotsSection) -> SnapshotThresholds:
+def validate_snapshots(path: Path, raw: SnapshotThresholds) -> SnapshotThresholds:
     """Validate the `validate_snapshots` section, or raise `ConfigError`."""
-    for name in SnapshotsSection.__struct_fields__:
+    for name in SnapshotThresholds.__struct_fields__:
         value = getattr(raw, name)
-        if not 1 <= value <= SNAPSHOTS_MAX:
-            detail = f"{value} is outside 1 to {SNAPSHOTS_MAX}"
-            raise ConfigError(path, f"$.snapshots.{name}", detail)
-    return SnapshotThresholds(raw.after_entries, raw.after_mib, raw.keep_entries)
+        check_range(path, f"$.snapshots.{name}", value, 1, SNAPSHOTS_MAX)
+    return raw
 
 
 def validate_format_level(path: Path, value: int) -> int:
     """Return the format level if this version supports it, or raise `ConfigError`."""
-    if not LOWEST <= value <= HIGHEST:
-        detail = f"{value} is outside {LOWEST} to {HIGHEST}, the format levels that this version supports"
-        raise ConfigError(path, "$.format_level_max", detail)
+    suffix = ", the format levels that this version supports"
+    check_range(path, "$.format_level_max", value, LOWEST, HIGHEST, suffix)
     return value
 
 
@@ -97,8 +92,7 @@ def validate_limits(path: Path, raw: dict[str, Any]) -> tuple[Limits, HttpLimits
                 f"{values.format_value(where, value)} is not a whole number"
                 + values.integer_hint(where, value),
             )
-        if not 1 <= value <= wire.INTEGER_MAX:
-            raise ConfigError(path, where, f"{value} is outside 1 to {wire.INTEGER_MAX}")
+        check_range(path, where, value, 1, wire.INTEGER_MAX)
     machine = {name: value for name, value in raw.items() if name in machine_names}
     http = {name: value for name, value in raw.items() if name in http_names}
     try:

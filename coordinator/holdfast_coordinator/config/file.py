@@ -45,28 +45,12 @@ class NodeSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     redis: str | None = None
 
 
-class TimingSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The schema of the `timing` section of cluster.yml."""
-
-    heartbeat_ms: int = 100
-    election_ms_min: int = 400
-    election_ms_max: int = 800
-
-
 class RaftTlsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of the `raft_tls` section of cluster.yml."""
 
     ca: str
     certificate: str
     key: str
-
-
-class SnapshotsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The schema of the `snapshots` section of cluster.yml."""
-
-    after_entries: int = 100_000
-    after_mib: int = 64
-    keep_entries: int = 10_000
 
 
 class QuotaSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

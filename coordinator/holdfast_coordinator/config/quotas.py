@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.table import Quota
 from holdfast_coordinator.config import values
-from holdfast_coordinator.config.types import ConfigError, Rate, check_name
+from holdfast_coordinator.config.types import ConfigError, Rate, check_name, check_range
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -85,9 +85,7 @@ def _check_quota(path: Path, where: str, quota: QuotaSection) -> None:
             path, where, f"the quota sets no limit; set one of {', '.join(_QUOTA_LIMIT_NAMES)}"
         )
     for name, value in limits.items():
-        if not 1 <= value <= wire.INTEGER_MAX:
-            detail = f"{value} is outside 1 to {wire.INTEGER_MAX}"
-            raise ConfigError(path, f"{where}.{name}", detail)
+        check_range(path, f"{where}.{name}", value, 1, wire.INTEGER_MAX)
     if quota.sessions is not None and quota.owner is None:
         detail = "a session quota requires owner instead of prefix, because sessions have no key"
         raise ConfigError(path, f"{where}.sessions", detail)

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST
@@ -158,13 +160,12 @@ class NodeConfig:
     """The address for Redis clients, or None if the Redis port is disabled."""
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The Raft heartbeat interval and the range of the election timeout."""
 
-    heartbeat_ms: int
-    election_ms_min: int
-    election_ms_max: int
+    heartbeat_ms: int = 100
+    election_ms_min: int = 400
+    election_ms_max: int = 800
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,15 +186,14 @@ class TlsSettings:
         return CertificateFiles(*paths)
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotThresholds:
+class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The thresholds at which a node compacts its journal into a snapshot; nodes may differ."""
 
-    after_entries: int
+    after_entries: int = 100_000
     """Log entries between snapshots. A restart replays them; 100,000 take a few seconds."""
-    after_mib: int
+    after_mib: int = 64
     """Journal size that triggers a snapshot if it is reached before `after_entries`."""
-    keep_entries: int
+    keep_entries: int = 10_000
     """Entries kept after a snapshot, so that a briefly disconnected follower can catch up from the log."""
 
 
@@ -317,6 +317,12 @@ def check_name(path: Path, where: str, name: str) -> None:
         raise ConfigError(
             path, where, f"{values.format_value(where, name)} is not a name: {NAME_RULE}"
         )
+
+
+def check_range(path: Path, where: str, value: int, low: int, high: int, suffix: str = "") -> None:
+    """Raise `ConfigError` unless the setting's value is between `low` and `high`, inclusive."""
+    if not low <= value <= high:
+        raise ConfigError(path, where, f"{value} is outside {low} to {high}{suffix}")
 
 
 def tolerated_failures(nodes: int) -> int:

@@ -7,6 +7,7 @@ locks (lists, counters, absolute expiry times) are rejected with an explanation.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis import redisson
@@ -270,24 +271,16 @@ COMMANDS: Final[dict[bytes, tuple[Command, int, int]]] = {
     b"SETNX": (_set_if_free, 2, 2),
     b"SETEX": (lambda view, arguments: _set_with_ttl(view, arguments, b"EX"), 3, 3),
     b"PSETEX": (lambda view, arguments: _set_with_ttl(view, arguments, b"PX"), 3, 3),
-    b"MSET": (
-        lambda view, arguments: _set_many(view, arguments, only_if_free=False),
-        2,
-        2 * KEYS_MAX,
-    ),
-    b"MSETNX": (
-        lambda view, arguments: _set_many(view, arguments, only_if_free=True),
-        2,
-        2 * KEYS_MAX,
-    ),
+    b"MSET": (partial(_set_many, only_if_free=False), 2, 2 * KEYS_MAX),
+    b"MSETNX": (partial(_set_many, only_if_free=True), 2, 2 * KEYS_MAX),
     b"GET": (_get, 1, 1),
     b"MGET": (_get_many, 1, KEYS_MAX),
     b"GETRANGE": (_get_range, 3, 3),
     b"EXISTS": (_exists, 1, KEYS_MAX),
-    b"TTL": (lambda view, arguments: _get_ttl(view, arguments, seconds=True), 1, 1),
-    b"PTTL": (lambda view, arguments: _get_ttl(view, arguments, seconds=False), 1, 1),
-    b"EXPIRE": (lambda view, arguments: _expire(view, arguments, seconds=True), 2, 3),
-    b"PEXPIRE": (lambda view, arguments: _expire(view, arguments, seconds=False), 2, 3),
+    b"TTL": (partial(_get_ttl, seconds=True), 1, 1),
+    b"PTTL": (partial(_get_ttl, seconds=False), 1, 1),
+    b"EXPIRE": (partial(_expire, seconds=True), 2, 3),
+    b"PEXPIRE": (partial(_expire, seconds=False), 2, 3),
     b"PERSIST": (_persist, 1, 1),
     b"DEL": (_delete, 1, KEYS_MAX),
     b"UNLINK": (_delete, 1, KEYS_MAX),

@@ -143,8 +143,7 @@ class RedisStream(asyncio.Protocol, Guest):
     def respond(self, response: Response) -> None:
         """Send the response to the current request and schedule the next request."""
         self._is_busy = False
-        if not self.disconnected.done():
-            self.transport.write(encode_reply(response, self._dispatcher.handshake.version))
+        self.send(response)
         if self._is_dispatching:
             return
         if self._has_backlog:

@@ -72,7 +72,7 @@ def build_library(budget: StepBudget) -> dict[str, Value]:
             budget.spend()  # raises again if the budget is exhausted, so pcall cannot evade it
             return [False, str(error).encode() if error.value is None else error.value]
 
-    functions: dict[str, Value] = {
+    return {
         "tonumber": _single_result(_to_number),
         "tostring": _single_result(_to_text),
         "type": _single_result(lambda values: type_name(_argument_at(values, 0)).encode()),
@@ -111,7 +111,6 @@ def build_library(budget: StepBudget) -> dict[str, Value]:
             getn=_single_result(lambda values: float(_table_argument(values, "getn").length())),
         ),
     }
-    return functions
 
 
 def _make_table(**members: Value) -> Table:
