@@ -144,7 +144,12 @@ BROKEN: list[tuple[str, Break, str, list[str]]] = [
         ["cannot be used"],
     ),
     ("a passphrase", passphrase, "key", ["protected by a passphrase", "use an unencrypted key"]),
-    ("the chain in the wrong order", in_wrong_order, "certificate", ["at place 2", "leaf first"]),
+    (
+        "the chain in the wrong order",
+        in_wrong_order,
+        "certificate",
+        ["at position 2", "leaf first"],
+    ),
     ("DER", binary, "certificate", ["is binary (DER", "openssl x509 -inform DER"]),
     (
         "UTF-16",
