@@ -425,5 +425,5 @@ def test_a_call_that_meets_the_end_of_the_loop_is_told(threaded_cluster: Any) ->
     async def nothing() -> None: ...
 
     call = loop_thread.Call(nothing(), lambda _: None, set())
-    call.drop()
+    call.fail_as_closed()
     assert isinstance(call.done.get_nowait()[1], holdfast.ClientClosed)
