@@ -79,6 +79,7 @@ class Identity:
         return right in self.rights
 
     def may(self, right: Right, key: str) -> bool:
+        """Return whether this identity has the permission for `key`."""
         return key.startswith(self.rights.get(right, ()))
 
     def may_all(self, right: Right) -> bool:
@@ -142,7 +143,6 @@ class IdentityFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     bearer_sha256: list[str] = []
     certificate_names: list[str] = []
     may: list[GrantFile] = []
-    """Return whether this identity has the permission for `key`."""
 
 
 class AccessFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
