@@ -1,7 +1,6 @@
-"""Import paths of earlier releases: `from holdfast.sync import Client` still works.
+"""Aliases that keep the import paths of earlier releases working, such as `holdfast.sync`.
 
-Rule: a module is listed here if it defined a public name of `holdfast` or `holdfast.client`, and has another path now. Nothing in
-this repository uses the old paths. A module under its old path is the same object as under its new one.
+A module is listed if it defined a public name and has moved. Both paths give the same module object.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ MOVED: Final = {
     "holdfast.transport": "holdfast.connection.http",
     "holdfast.views": "holdfast.results.locks",
 }
-"""Old path: new path."""
+"""The current module path for each old import path."""
 
 
 class _Finder:
-    """The last one that Python asks, so it costs nothing for modules that exist."""
+    """An import finder for old module paths. It is consulted last, so other imports cost nothing extra."""
 
     @staticmethod
     def find_spec(
@@ -45,7 +44,7 @@ class _Finder:
 class _Loader:
     @staticmethod
     def create_module(spec: ModuleSpec) -> None:
-        """None: an ordinary new module, which `exec_module` replaces."""
+        """Let Python create a default module, which `exec_module` then replaces."""
 
     @staticmethod
     def exec_module(module: ModuleType) -> None:
@@ -53,5 +52,5 @@ class _Loader:
 
 
 def install() -> None:
-    """Make the old paths importable."""
+    """Register the import hook that resolves the old module paths."""
     sys.meta_path.append(_Finder)

@@ -1,11 +1,9 @@
-"""One acquire, from the call to the grant.
+"""The acquire loop, which chooses a session and turns the cluster's response into a grant.
 
-Rules:
-* The caller gets a grant only while its session is surely alive. A grant that arrives too late is released, never returned.
-* A cancellation leaves no lock behind. Until the grant is made, the session withdraws the request; from then on the caller owns the
-  grant. There is no `await` between the two.
-* If the session ends during an acquire, the request is sent again through a new session.
-It keeps no lock and sends no request itself: that is the work of `sessions/`.
+* A grant is returned only while its session is certainly alive. One that arrives too late is released.
+* Cancellation never strands a lock. The session withdraws the request until the grant exists, and the caller owns the grant
+  afterwards. There is no `await` in between.
+* If the session ends during an acquire, the request is retried on a new session.
 """
 
 from __future__ import annotations
@@ -36,15 +34,15 @@ if TYPE_CHECKING:
     from holdfast.settings import Settings
 
 REPLACEMENTS_MAX: Final = 3
-"""Sessions that may end during one acquire whose `wait` is over, before it raises `SessionLost`."""
+"""The number of sessions that an acquire may replace before it raises `SessionLost`, once its wait is over."""
 REPLACEMENT_PAUSE_SECONDS: Final = 0.1
-"""Before the next session, doubled each time up to a second: an acquire never spins."""
+"""The base backoff before opening a replacement session; it doubles up to one second."""
 START_PAUSE_SECONDS: Final = 0.5
-"""Between two attempts to reach a cluster that has not responded yet."""
+"""The delay between attempts to reach a cluster that may still be starting."""
 
 
 class Acquirer:
-    """That of one client in one process."""
+    """Acquires locks for one client."""
 
     def __init__(
         self,
@@ -55,7 +53,7 @@ class Acquirer:
         contexts: Contexts,
         make_grant: Callable[[], Grant],
     ) -> None:
-        """`make_grant`: makes the exclusive grants of the asynchronous or of the blocking API."""
+        """Create an acquirer. `make_grant` allocates an exclusive grant of the asynchronous or the blocking API."""
         self._settings = settings
         self._requester = requester
         self._clock = requester.clock
@@ -70,7 +68,7 @@ class Acquirer:
         self._requester.settle()
 
     async def acquire(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> Grant:
-        """A grant that is good at this moment. `holder`: the task, or the object that stands for a thread."""
+        """Acquire the keys for a task or thread, and return a grant that is currently valid."""
         for key in keys:
             if (why_not := why_no_key(key)) is not None:
                 raise BadRequest(f"the key {key!r} {why_not}", detail=why_not, field="key")
@@ -99,15 +97,17 @@ class Acquirer:
                     if await self._may_start(error, options, asked_at):
                         continue
                     raise
-                # The cluster may have granted the request of the session before, and ended the hold with that session.
+                # The previous session may have been granted the lock before it ended.
                 raise UnknownOutcome(
-                    f"the session ended while the lock was asked for, and there is no other: {error}"
+                    f"the session ended during the acquire, and a new one cannot be opened: {error}"
                 ) from error
             except UnknownOutcome as error:
                 if replaced:
                     raise
-                # Of the opening of a session. The lock itself has not been asked for.
-                raise Unreachable(f"{named(keys)} was not asked for: {error}") from error
+                # Only the opening of the session is uncertain; the lock was never requested.
+                raise Unreachable(
+                    f"{named(keys)} was not requested, because no session could be opened: {error}"
+                ) from error
             try:
                 answer = await session.acquire(keys, wait_until, context, options)
                 if isinstance(answer, Granted):
@@ -116,7 +116,7 @@ class Acquirer:
                         return grant
             finally:
                 if own_ttl is not None:
-                    session.retire()  # a session of its own ends with its only hold
+                    session.retire()  # a dedicated session ends with its only hold
             now = self._clock.now()
             if isinstance(answer, Answer) and _is_final(answer):
                 if not (_is_timeout(answer) and now < wait_until):
@@ -126,14 +126,15 @@ class Acquirer:
                 self._check_open()
                 replaced += 1
                 if replaced > REPLACEMENTS_MAX and now >= wait_until:
-                    raise SessionLost("the session ended while the lock was asked for")
+                    raise SessionLost(
+                        "the session ended repeatedly during the acquire; retry, or raise ttl"
+                    )
                 pause = min(REPLACEMENT_PAUSE_SECONDS * 2 ** min(replaced - 1, 8), 1.0)
                 await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
                 now = self._clock.now()
 
     async def _may_start(self, error: Unreachable, options: LockOptions, asked_at: float) -> bool:
-        """Whether to try again where no node responded: an acquire that waits for the lock also waits for a cluster that is
-        starting."""
+        """Sleep and return True if a waiting acquire should retry because the cluster may still be starting."""
         now = self._clock.now()
         is_waiting = options.wait_seconds > 0 and error._may_come
         if not (is_waiting and now < asked_at + self._settings.timeout):
@@ -144,7 +145,7 @@ class Acquirer:
     def _grant(
         self, session: Session, granted: Granted, options: LockOptions, holder: object
     ) -> Grant | None:
-        """The grant in the response; None: it arrived too late, and was released."""
+        """Create and register a grant; if it arrived after the session ended, release it and return None."""
         lease, hooks = session.lease, self._settings.hooks
         lease.seen(granted.sent_at, granted.remaining)
         now = self._clock.now()
@@ -181,11 +182,11 @@ def _bound(options: LockOptions, now: float) -> Bound:
 
 
 def _is_final(answer: Answer) -> bool:
-    """Whether the response decides the acquire. If not, its session or its hold has already ended, and a new session asks again."""
+    """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
     code = answer.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
 
 
 def _is_timeout(answer: Answer) -> bool:
-    """Whether the cluster ended the wait."""
+    """Return whether the response says that the wait for the lock timed out."""
     return answer.code == wire.Code.WAIT_TIMEOUT

@@ -1,6 +1,5 @@
-"""The grants of the asynchronous API, and what a holder can tell the cluster: checkpoints, and that the work is complete.
+"""Grants of the asynchronous API, with checkpoints and completion.
 
-Rules:
 * Both calls can be repeated safely, so an attempt with an unknown outcome is sent again, if necessary to another node.
 * If the cluster refuses with `not_held`, the hold has ended there, and counts as lost here at once.
 * `complete` ends the hold only when the cluster has acknowledged it. Until then, leaving the block releases the lock, and leaving
@@ -31,7 +30,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 
 async def checkpoint(grant: Grant, value: str) -> None:
-    """See `AsyncGrant.checkpoint`."""
+    """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
     check_text("a checkpoint", value)
     grant._notes += 1
     session = _session_holding(grant)
@@ -43,7 +42,7 @@ async def checkpoint(grant: Grant, value: str) -> None:
 async def complete(
     grant: Grant, result: str, retain: float, key: str | Sequence[str] | None = None
 ) -> None:
-    """See `AsyncGrant.complete`."""
+    """Validate and store a result and end the hold, for a grant of either the asynchronous or the blocking API."""
     if grant._is_attempt:
         raise RuntimeError(
             "a `once` function completes by returning its result; do not call complete()"
@@ -81,7 +80,7 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
 def _session_holding(grant: Grant) -> Session:
     grant._raise_if_lost()
     if grant._state != "held":
-        raise RuntimeError("the hold is over: it was released or completed")
+        raise RuntimeError("cannot use this grant: its lock was already released or completed")
     session: Session = grant._session
     return session
 
@@ -102,33 +101,46 @@ def _lose_if_over(session: Session, grant: Grant, answer: Answer) -> None:
     if ended == "forced":
         session.forced(grant.token)
     else:
-        session.lose(grant, LossCode.SESSION_ENDED, f"the cluster says: {ended}")
+        session.lose(grant, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
 
 
 class SharedGrant(Grant):
-    """A hold that others may have at the same time: a shared lock, or a permit of a semaphore. It has no checkpoints and no
-    `complete`, because no single holder knows the state of the work. The blocking API uses the same class."""
+    """A grant of a shared lock or a semaphore permit, in both the asynchronous and the blocking API.
+
+    It has no `checkpoint` or `complete`, because no single holder knows the state of the work.
+    """
 
     __slots__ = ()
 
 
 class AsyncGrant(Grant):
-    """An exclusive hold in the asynchronous API."""
+    """A grant of an exclusive lock in the asynchronous API."""
 
     __slots__ = ()
 
     @property
     def fence(self) -> int:
-        """The token. Give it to the resource, which refuses a lower one than it has seen."""
+        """The fencing token to pass to the resource, which rejects any token below the highest that it has seen."""
         return self.token
 
     async def checkpoint(self, value: str) -> None:
-        """Store the progress as up to 4,096 bytes of text. If this hold fails, expires or is forced, the next holder reads
-        it as `previous_checkpoint`. A clean release or `complete` deletes it.
+        """Store the progress of the work, so that the next holder can resume it.
 
-        When this returns, a majority of the cluster has it on disk. A checkpoint replaces the previous one; a delayed request never
-        replaces a newer one. Raises `LockLost` if the hold is over, `LimitReached`, `Refused`,
-        `Unreachable`, `UnknownOutcome` (call it again), `Unsuitable` (a store on SQL or Redis), `TypeError`, `ValueError`.
+        If this hold fails, expires or is forced, the next holder reads the value as `previous_checkpoint`. A clean release
+        or `complete` deletes it. On return a quorum has it on disk. Each checkpoint replaces the last, but a delayed
+        request never replaces a newer one.
+
+        Args:
+            value: Up to 4,096 bytes of text.
+
+        Raises:
+            LockLost: The hold has ended.
+            LimitReached: There is no room for the checkpoint.
+            UnknownOutcome: The checkpoint may have been stored. Call again.
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+            TypeError: `value` is not a string.
         """
         await checkpoint(self, value)
 
@@ -156,20 +168,20 @@ class AsyncGrant(Grant):
 
 
 def check_text(what: str, text: str) -> None:
-    """Raises `TypeError` unless `text` is a string. The cluster checks its length."""
+    """Raise `TypeError` unless `text` is a string. The cluster checks its length."""
     if not isinstance(text, str):
-        raise TypeError(f"{what} is text, not {type(text).__name__}")
+        raise TypeError(f"{what} must be text, not {type(text).__name__}")
 
 
 def check_retain(retain: float) -> int:
-    """Milliseconds. Raises `ValueError`."""
+    """Convert a retention time from seconds to milliseconds; raise `ValueError` if it is out of range."""
     retain_ms = retain * wire.MS_PER_SECOND
     if not (wire.RETAIN_MS_MIN <= retain_ms <= wire.RETAIN_MS_MAX):
         raise ValueError(
-            f"retain is {wire.RETAIN_MS_MIN // 1000} to {wire.RETAIN_MS_MAX // 1000} seconds, not {retain!r}"
+            f"retain must be {wire.RETAIN_MS_MIN // 1000} to {wire.RETAIN_MS_MAX // 1000} seconds, not {retain!r}"
         )
     return round(retain_ms)
 
 
 new_grant: Final[Callable[[], Grant]] = partial(AsyncGrant.__new__, AsyncGrant)
-"""An exclusive grant of the asynchronous API, before `Grant._begin`."""
+"""A factory for uninitialized `AsyncGrant` objects, which the acquirer then fills in."""

@@ -1,11 +1,10 @@
-"""The asynchronous client: `connect`, and the locks of `AsyncClient`.
+"""The asynchronous client: `connect` and `AsyncClient`.
 
-Rules:
-* Nothing is sent before the first call. The first acquire opens the session, so a client that only reads opens none.
-* A lock belongs to the task that called `acquire_lock`, even if another task awaits the call (as in `asyncio.wait_for`).
-* After a fork the child starts anew: another session, and no connection or hold of the parent's.
-Its parts: `options.py` has the options of a lock, `acquiring.py` one acquire, `lock.py` the block, `cluster_calls.py` the calls
-that concern no lock of this client, `sessions/` leases and renewal. The blocking client, in `blocking/`, runs this one on a thread.
+* Nothing is sent before the first call. The first acquire opens the session, so a read-only client has none.
+* A lock belongs to the task that called `acquire_lock`, even if another task awaits the call, as in `asyncio.wait_for`.
+* A forked child gets a new session, and none of its parent's connections or holds.
+
+The blocking client runs this client on a background thread.
 """
 
 from __future__ import annotations
@@ -86,24 +85,30 @@ def connect(
     on_lost: Callable[[Grant], object] | None = None,
     on_renewed: Callable[[float], object] | None = None,
 ) -> AsyncClient:
-    """A client for `async with`. Does no I/O. Raises `ValueError` for an unusable argument.
+    """Create an asynchronous client for use with `async with`. No connection is opened yet.
 
-    `endpoints`: every node, `"http://a:7601,http://b:7602"` or a sequence; or the address of another store: `"memory://"`,
-    `"sqlite:///locks.db"`, `"postgresql+psycopg://host/name"`, `"redis://host:6379/0"`.
-    `ttl`: seconds until the locks of a crashed client are released.
-    `owner`: the name that others see as the holder.
-    `timeout`: seconds for which one call retries without a definite response (in addition to `wait`).
-    `encoding`: of requests, `"json"` or `"msgpack"`.
-    `stream`: False sends every call to a cluster as a separate HTTP request.
-    `token`: sent as a bearer token.
-    `tls`: the context for `https://` endpoints (see `holdfast.tls_context`); None: the defaults of this machine.
-    `require`: what the store must guarantee, such as `"fencing=global"` (see `holdfast capabilities`); otherwise `Unsuitable` is
-    raised.
-    `on_at_risk(grant, seconds_left)`: called on the event loop when renewal keeps failing and the lock will be lost in
-    `seconds_left`.
-    `on_lost(grant)`: called on the event loop when a lock is lost.
-    `on_renewed(seconds_left)`: called after each renewal with what was left of the lease, for metrics
-    (`holdfast.contrib.prometheus`).
+    Args:
+        endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
+            such as `"memory://"`, `"sqlite:///locks.db"`, `"postgresql+psycopg://host/name"` or `"redis://host:6379/0"`.
+        ttl: The lease in seconds, after which a crashed client's locks are freed.
+        owner: The holder name that other clients and operators see.
+        timeout: Seconds for which a call is retried, in addition to its `wait`.
+        encoding: The encoding of HTTP bodies, `"json"` or `"msgpack"`.
+        stream: Whether to multiplex calls over a WebSocket. False sends each as an HTTP request.
+        token: The bearer token.
+        tls: The context for `https://` endpoints, from `holdfast.tls_context`. None uses the system defaults.
+        require: Guarantees that the store must give, such as `"fencing=global"`. `holdfast capabilities` lists them.
+        on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
+        on_lost: Called with the grant when a lock is lost.
+        on_renewed: Called after each renewal with the seconds that remained of the lease, for metrics.
+
+    Returns:
+        The client. It calls the callbacks on its event loop.
+
+    Raises:
+        ValueError: An argument is invalid.
+        TypeError: `endpoints` is None.
+        Unsuitable: The store does not meet `require`.
     """
     return AsyncClient(
         settings_of(
@@ -123,7 +128,7 @@ def connect(
 
 
 class AsyncClient(ClusterCalls):
-    """The client of one event loop. Made by `connect`. Any number of tasks may use it at the same time."""
+    """An asynchronous lock client, created by `connect`. The tasks of one event loop may share it."""
 
     def __init__(
         self,
@@ -132,7 +137,7 @@ class AsyncClient(ClusterCalls):
         *,
         make_grant: Callable[[], Grant] = new_grant,
     ) -> None:
-        """`make_grant`: makes another kind of exclusive grant, for the blocking client."""
+        """Create a client from validated settings. The blocking client passes `make_grant` to get its own grant class."""
         self._settings = settings
         self._given_ports = ports
         self._ports = ports or Ports()
@@ -144,7 +149,7 @@ class AsyncClient(ClusterCalls):
         forks.on_fork(self)
 
     def _start(self, transport: Transport) -> None:
-        """Make everything that belongs to one process."""
+        """Create the per-process state: endpoints, sessions and the hold registry."""
         settings, ports = self._settings, self._ports
         endpoints = Endpoints(settings.endpoints, ports.draw)
         self._requester = Requester(transport, endpoints, ports.clock, ports.draw)
@@ -175,11 +180,11 @@ class AsyncClient(ClusterCalls):
 
     @property
     def _transport(self) -> Transport:
-        """The transport for the present event loop."""
+        """The transport for the current event loop."""
         return self._requester.transport
 
     def _forked(self) -> None:
-        """In the child of a fork: start anew, and leave the parent's objects as they are."""
+        """Reset the client in a forked child, leaving the parent's objects untouched."""
         if self._is_closed:
             return
         self._finalizer.detach()
@@ -212,13 +217,21 @@ class AsyncClient(ClusterCalls):
 
     @shows_options
     def lock(self, keys: str | Sequence[str], **keywords: Unpack[LockKeywords]) -> Lock[Any]:
-        """A lock for `async with ... as grant`. Nothing is sent before the block is entered.
+        """Create a lock for `async with ... as grant`. Nothing is sent until the block is entered.
 
-        `keys`: one key, or several that are granted all or none under one token.
+        Entering raises `NotAcquired` or a subclass if the lock is not granted, and may raise `Refused`, `Unreachable` or
+        `UnknownOutcome`. If the lock is lost, the body is cancelled and the block raises `LockLost`.
 
-        Entering the block raises `NotAcquired` (or its subclasses `AlreadyDone`, `InDoubt`, `KeyClosed`, `Deadlock`),
-        `Unreachable`, `UnknownOutcome` and other errors of `holdfast`. If the lock is lost, the body is cancelled and leaving the
-        block raises `LockLost`. Raises `ValueError` for an unusable option.
+        Args:
+            keys: One key, or several that are granted atomically under one token.
+            **keywords: The lock options, as described in `LockOptions`.
+
+        Returns:
+            An asynchronous context manager that yields the grant.
+
+        Raises:
+            ValueError: An option is invalid, or `keys` is empty.
+            TypeError: An option is unknown, or a key is not a string.
         """
         options = lock_options(keywords) if keywords else DEFAULTS
         return Lock(self, (keys,) if type(keys) is str else keys_of(keys), options)
@@ -229,20 +242,52 @@ class AsyncClient(ClusterCalls):
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> Lock[SharedGrant]:
-        """A shared lock, for readers: any number of them at the same time, and no exclusive holder meanwhile. A reader that comes
-        after a waiting writer waits behind it. Readers that hold the lock together have the same `fence`. The options are those
-        of `lock`."""
+        """Create a shared (read) lock, which admits any number of readers and no exclusive holder.
+
+        A reader that arrives after a waiting writer queues behind it. Concurrent readers have the same `fence`.
+
+        Args:
+            keys: One key, or several that are granted atomically.
+            **keywords: The options of `lock`, except `mode` and `limit`.
+
+        Returns:
+            An asynchronous context manager that yields a `SharedGrant`.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
         return self._lock(keys, {**keywords, "mode": "shared", "limit": None})
 
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
     ) -> Lock[SharedGrant]:
-        """One of `limit` permits of `key`. While the key is in use, a request with another limit is refused (`Refused`, code
-        `conflict`). There is no fence: `grant.fence` is None. The options are those of `lock`."""
+        """Create a lock that holds one permit of a counting semaphore.
+
+        A semaphore with several permits has no fence. While the key is in use, a different limit raises `Refused` with code
+        `conflict`.
+
+        Args:
+            key: The name of the semaphore.
+            limit: The number of permits.
+            **keywords: The options of `lock`, except `mode` and `limit`.
+
+        Returns:
+            An asynchronous context manager that yields a `SharedGrant`.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
         return self._lock(key, {**keywords, "mode": "shared", "limit": limit})
 
     def election(self, name: str) -> Election:
-        """An election under the key `name`: `campaign` to lead, `observe` to follow who leads."""
+        """Create a handle for a leader election.
+
+        Args:
+            name: The lock key of the election.
+
+        Returns:
+            An election to `campaign` in or to `observe`.
+        """
         return Election(self, name)
 
     @overload
@@ -270,14 +315,23 @@ class AsyncClient(ClusterCalls):
         on_held: OnHeld = "raise",
         **keywords: Unpack[LockKeywords],
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, Any]]]:
-        """A decorator: `@hf.locked("customer:{customer_id}:collect")` runs an `async def` under a lock for each call.
+        """Decorate an `async def` so that each call runs under a lock.
 
-        `templates`: one or several keys with `{argument}` or `{argument.attribute}` in them, rendered by `str()`.
-        `on_held`: what to do if the lock is not acquired: `raise` NotAcquired, `skip` the call and return None, or `wait` as long
-        as it takes. The other keywords are the options of `lock`. In the function `holdfast.current_grant()` returns the grant.
+        Inside the function, `holdfast.current_grant()` returns the grant. A call whose arguments produce an invalid key
+        raises `ValueError`.
 
-        Raises `ValueError` or `TypeError` at decoration for an unusable template, option or function, and `ValueError` at a call
-        whose arguments make no valid key.
+        Args:
+            templates: One or more keys with `{argument}` or `{argument.attribute}` placeholders, rendered with `str()`.
+            on_held: What to do if the lock is unavailable. `"raise"` raises `NotAcquired`, `"skip"` returns None, and
+                `"wait"` waits without limit.
+            **keywords: The options of `lock`.
+
+        Returns:
+            The decorator.
+
+        Raises:
+            ValueError: A template or an option is invalid.
+            TypeError: The function is unsuitable, or an option is unknown.
         """
         keywords["wait"] = wait_of(on_held, keywords.get("wait", 0.0))
         self._lock("-", keywords)  # raises for an unusable option at decoration
@@ -340,23 +394,37 @@ class AsyncClient(ClusterCalls):
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
     ) -> Coroutine[Any, Any, bool]:
-        """Acquire `key` without a block. True: the caller has the lock. False: another task or client holds it, this task already
-        holds it, or it was not free within `wait` seconds.
+        """Acquire a lock without a `with` block. It is renewed until `release_lock` is called.
 
-        The lock is renewed until `release_lock` is called, for at most `max_hold` seconds if given. Raises `UnknownOutcome` if the
-        outcome cannot be determined (the request is withdrawn in the background), `Unreachable`, and other errors of `holdfast`.
+        Args:
+            key: The key to lock.
+            wait: Seconds to wait in the queue. None waits without limit.
+            max_hold: Seconds after which the lock is lost even if it could be renewed.
+
+        Returns:
+            True if the lock was acquired. False if it was unavailable, or this task already holds it.
+
+        Raises:
+            UnknownOutcome: The lock may have been granted. The request is withdrawn in the background.
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
         """
         asked = ask(self._holds.client, key)
         return self._acquire_plain(key, wait, max_hold, self._caller(), asked)
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
-        """Release a lock that was acquired by `acquire_lock`. Any task may do it, by the key or by the grant.
+        """Release a lock that `acquire_lock` acquired, from any task. It never raises.
 
-        A task that called `acquire_lock` for this key releases only its own lock, so a `finally` after a failed acquire does not
-        release the lock of another task. Never raises: returns False if there is nothing to release (a warning in the log says
-        why), or if the cluster has not acknowledged the release yet (it is repeated in the background).
+        A task that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed acquire
+        therefore cannot release another task's lock.
 
-        `failed`: record a failed hold and keep its checkpoint, as a block does that is left by an exception.
+        Args:
+            key: The key or the grant.
+            failed: Whether to record a failed hold and keep its checkpoint, as an exception in a block does.
+
+        Returns:
+            True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
+            release is still being retried in the background.
         """
         found = self._holds.to_release(key, self._caller())
         if failed and not isinstance(found, str):
@@ -366,14 +434,27 @@ class AsyncClient(ClusterCalls):
         return self._release(found)  # the usual case, without a further coroutine
 
     def grant_of(self, key: str) -> AsyncGrant | None:
-        """The caller's grant from `acquire_lock`, for its fence; None if it does not have the lock. Pass the grant itself to other
-        tasks: there the same key may belong to the grant of another task."""
+        """Look up the caller's grant from `acquire_lock`, for example to read its fence.
+
+        Pass the grant itself to other tasks, where the same key may refer to a different grant.
+
+        Args:
+            key: The locked key.
+
+        Returns:
+            The grant, or None if the caller does not hold the lock.
+        """
         return cast("AsyncGrant | None", self._holds.plain(key, self._caller()))
 
     def report_late_write(self, stale: Stale) -> None:
-        """Tell the cluster that a resource has refused a late write, so that the console, `history` and `explain` show it. Made
-        for `on_refused` of guards and ledgers: any thread may call it; it returns at once and never raises. What does not arrive
-        is not repeated, and other stores than a cluster ignore it. Needs the right to acquire the key."""
+        """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it.
+
+        Use it as `on_refused` of a guard or ledger. It is safe from any thread, returns at once and never raises. A lost
+        report is not retried, and only a cluster records reports. It needs the permission to acquire the key.
+
+        Args:
+            stale: The rejection that the guard or ledger raised.
+        """
         self._loop.tell(self._late_writes.tell, stale)
 
     # -- closing
@@ -381,17 +462,17 @@ class AsyncClient(ClusterCalls):
     def __reduce__(
         self,
     ) -> tuple[type[AsyncClient], tuple[Settings, Ports | None]]:
-        """Pickled as its settings. In another process it becomes a separate client without the holds of this one."""
+        """Pickle only the settings, so that another process gets a separate client without these holds."""
         self._check_open()
         return type(self), (self._settings, self._given_ports)
 
     def __enter__(self) -> NoReturn:
         raise TypeError(
-            "this client is asynchronous: write `async with`, or take holdfast.connect_sync"
+            "this client is asynchronous: write `async with`, or use holdfast.connect_sync"
         )
 
     def __exit__(self, *_: object) -> None:
-        """Never called; Python looks for it first."""
+        """Do nothing. Python requires this method before it calls `__enter__`, which always raises."""
 
     async def __aenter__(self) -> AsyncClient:
         self._check_open()
@@ -408,8 +489,11 @@ class AsyncClient(ClusterCalls):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close the session. Locks that are still held are released, and count as lost. Waits at most 3 s for the cluster and 3 s
-        for callbacks. May be called twice. A cancellation does not stop the closing."""
+        """Close the client and its sessions. Locks that are still held are released and count as lost.
+
+        It waits at most 3 s for the cluster and 3 s for callbacks. Calling it twice is safe, and cancellation does not stop
+        it.
+        """
         if not self._is_closed:
             self._loop.settle()
         self._is_closed = True
@@ -461,8 +545,7 @@ class AsyncClient(ClusterCalls):
         return await self._release(found)
 
     def _caller(self) -> object:
-        """The holder for `acquire_lock`: the present task, or one object for all calls from outside of any task
-        (`loop.run_until_complete(hf.acquire_lock("k"))`)."""
+        """Return the current task as the lock holder, or one shared holder for calls made outside any task."""
         try:
             return self._loop.task() or self._outside
         except RuntimeError:  # no event loop runs here

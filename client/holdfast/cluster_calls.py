@@ -1,7 +1,6 @@
-"""The calls of a client that concern no lock of its own: status, holders, history, watches, and the calls of an operator.
+"""The client's inspection and operator calls: status, lock reads, history, watches, force release and resolve.
 
-Rule: each call is one request, and returns the response as an object; the cluster decides. `force_release` and `resolve` name the
-hold by its token, so that a repeated call never ends the next hold.
+`force_release` and `resolve` identify a hold by its token, so a retry never affects the next hold.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ if TYPE_CHECKING:
 Seen = TypeVar("Seen")
 
 HISTORY_PAGE: Final = 500
-"""Records in one call: a fraction of a megabyte."""
+"""The number of history records fetched in one request; well below a megabyte."""
 
 
 class ClusterCalls:
-    """The base of `AsyncClient`, which sets these attributes."""
+    """The inspection and operator methods of `AsyncClient`."""
 
     _settings: Settings
     _ports: Ports
@@ -58,16 +57,32 @@ class ClusterCalls:
     # -- status and locks
 
     async def status(self) -> ClusterInfo:
-        """The state of the cluster, from the first node that responds."""
+        """Fetch the cluster status from the first node that responds.
+
+        Returns:
+            The leader, the term and the members.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
         return cluster_of(await self._read(StatusBody()))
 
     async def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
-        """The state of the cluster from each endpoint, or the error of that endpoint."""
+        """Fetch the cluster status from every configured endpoint.
+
+        Returns:
+            The status or the error of each endpoint.
+        """
         self._check_open()
         return await self._ask_each(StatusBody(), lambda answer: cluster_of(answer.body))
 
     async def reports(self) -> dict[str, NodeReport | HoldfastError]:
-        """For operators: the report of the node at each endpoint, or the error of that endpoint."""
+        """Fetch the diagnostic report of the node at every configured endpoint.
+
+        Returns:
+            The report or the error of each endpoint.
+        """
         self._check_open()
 
         def report(answer: Answer) -> NodeReport:
@@ -78,36 +93,72 @@ class ClusterCalls:
     async def _ask_each(
         self, request: Request, understand: Callable[[Answer], Seen]
     ) -> dict[str, Seen | HoldfastError]:
-        """Ask all endpoints at the same time. There is no failover from one to another."""
+        """Send a request to all endpoints concurrently, without retries or failover."""
         seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
         transport = self._requester.transport
 
-        async def ask(endpoint: str) -> Seen | HoldfastError:
+        async def query(endpoint: str) -> Seen | HoldfastError:
             try:
                 answer = await transport.attempt(endpoint, request, seconds=seconds)
                 return understand(answer) if answer.code is None else refusal(answer)
             except (NotSent, NoAnswer) as error:
                 if isinstance(error, NotSent) and not error.may_come:
                     return unreachable(error)
-                return Unreachable(str(error))  # each dead node need not say how to start a cluster
+                return Unreachable(str(error))  # omit the hint on starting a cluster
 
         endpoints = self._settings.endpoints
-        return dict(zip(endpoints, await asyncio.gather(*map(ask, endpoints)), strict=True))
+        return dict(zip(endpoints, await asyncio.gather(*map(query, endpoints)), strict=True))
 
     async def read_lock(self, key: str) -> LockInfo:
-        """The holders and waiters of `key`: a linearizable read."""
+        """Read the state of one lock linearizably.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The holders and waiters of the key.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
         check_key(key)
         return lock_of(await self._read(bodies.ReadBody(key)))
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
     ) -> LockPage:
-        """The locks that have a holder or a waiter, sorted by key, beginning after the key `after`."""
+        """List the locks that have a holder or a waiter, sorted by key.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            limit: The maximum size of the page.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of locks.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
         check_key(prefix)
         return page_of(await self._read(bodies.ReadBody(None, prefix, limit, after)))
 
     async def explain(self, key: str) -> Explanation:
-        """The holders and waiters of `key`, which holder each waiter waits for, and how long grants of it have taken."""
+        """Explain what blocks a key.
+
+        Args:
+            key: The key to explain.
+
+        Returns:
+            The holders and waiters, the holder that blocks each waiter, and past waiting times.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
         check_key(key)
         return explanation_of(await self._read(bodies.ExplainBody(key)))
 
@@ -119,22 +170,48 @@ class ClusterCalls:
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """The keys that are closed, so that they cannot be acquired, sorted by key. `by`: delay, in_doubt or done; None: all."""
+        """List the closed keys, which cannot be acquired, sorted by key.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            by: The kind of closure, `"delay"`, `"in_doubt"` or `"done"`. None lists all.
+            limit: The maximum size of the page.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of closed keys.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
         check_key(prefix)
         return closed_page_of(await self._read(bodies.ClosedReadBody(prefix, by, limit, after)))
 
     # -- history and events
 
     def watch(self, prefix: str = "", *, after: int | None = None, restart: bool = False) -> Watch:
-        """The events of keys that begin with `prefix`: `async with client.watch("payments/") as watch`, then `async for event in
-        watch`. No event after the start of the block is missed. Without a block the watch starts with the first iteration.
+        """Watch the events of all keys under a prefix, failing over between nodes without gaps.
 
-        `after`: the revision to continue from (`watch.revision` of an earlier watch). If a node fails, the watch continues on
-        another one. `restart`: if the cluster no longer retains the events after that revision, yield a `Restarted` and continue
-        from the present, instead of raising `NoLongerKept`.
+        Use `async with client.watch("payments/") as watch`, then `async for event in watch`. The watch starts when the
+        block is entered, or at the first iteration if there is no block.
+
+        Args:
+            prefix: The prefix of the keys to watch.
+            after: The revision to resume after, such as `revision` of an earlier watch. None starts now.
+            restart: If needed events are no longer retained, yield `Restarted` and continue from now, instead of raising
+                `NoLongerKept`.
+
+        Returns:
+            An asynchronous iterator of events.
+
+        Raises:
+            ValueError: `after` is negative.
+            Unsuitable: The store is SQL or Redis.
         """
         if after is not None and after < 0:
-            raise ValueError(f"after is a revision, 0 or more; not {after!r}")
+            raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
         check_key(prefix)
         self._check_open()
         return Watch(self._source(), prefix, after=after, restart=restart)
@@ -148,8 +225,23 @@ class ClusterCalls:
         after: int = 0,
         limit: int = 100,
     ) -> HistoryPage:
-        """One page of the retained events of `key`, oldest first. `since`, `until`: aware datetimes or Unix seconds, both
-        inclusive. `after`: `next` of the previous page."""
+        """Read one page of a key's retained events, oldest first.
+
+        Args:
+            key: The key whose events to read.
+            since: The earliest time, inclusive, as an aware datetime or Unix seconds.
+            until: The latest time, inclusive, in the same form.
+            limit: The maximum size of the page.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of events.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
         check_key(key)
         request = bodies.HistoryBody(key, wall_ms(since), wall_ms(until), after, limit)
         return history_page_of(await self._read(request))
@@ -161,7 +253,21 @@ class ClusterCalls:
         since: datetime | float | None = None,
         until: datetime | float | None = None,
     ) -> AsyncIterator[Record]:
-        """All retained events of `key` between two times; see `history_page`."""
+        """Iterate over all retained events of a key, oldest first.
+
+        Args:
+            key: The key whose events to read.
+            since: The earliest time, inclusive, as an aware datetime or Unix seconds.
+            until: The latest time, inclusive, in the same form.
+
+        Yields:
+            Each event in the time range.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
         after: int | None = 0
         while after is not None:
             page = await self.history_page(
@@ -172,9 +278,19 @@ class ClusterCalls:
             after = page.next
 
     def export_history(self, *, after: int = 0) -> AsyncIterator[bytes]:
-        """The whole retained event log as JSON Lines, in chunks to write to a file; `holdfast.verifying` checks the file.
-        `after`: leave out the blocks up to this revision. Raises `NoLongerKept`, and `Unreachable`, also in the middle of the
-        export (the file then has no `end` line)."""
+        """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
+
+        Args:
+            after: The revision up to which blocks are left out.
+
+        Returns:
+            An asynchronous iterator of chunks to write to a file.
+
+        Raises:
+            NoLongerKept: The events after `after` were dropped.
+            Unreachable: No node responded, or the download broke off. The file then has no `end` line.
+            Unsuitable: The store is SQL or Redis.
+        """
         self._check_open()
         return export(self._source(), after)
 
@@ -183,13 +299,25 @@ class ClusterCalls:
     async def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
     ) -> Forced:
-        """End the hold of `key` without its holder. The result has the `floor`, a new token: give it to the resource
-        (`raise_floor`), which then refuses the old holder. The old holder learns it from its next renewal.
+        """End a hold without its holder's cooperation.
 
-        `token`: end only the hold with this token; None: end the present one. The request always names the token of the hold, so
-        a repeat after a lost response returns the same floor and never ends the next hold. All readers of a shared lock are ended
-        together; of a semaphore without `token`, all present holders. Raises `Refused` (code `not_held`) if there is no such
-        hold, and `UnknownOutcome`, also if only some holds could be ended: call it again.
+        The holder finds out by its next renewal at the latest. Each request names a token, so a retry returns the same
+        floor and never ends a later hold. All readers of a shared lock end together.
+
+        Args:
+            key: The locked key.
+            reason: The reason to record in the history.
+            operator: The operator's name to record in the history.
+            token: The token of the hold to end. None ends all current holds of the key.
+
+        Returns:
+            The ended tokens and a new `floor`. Pass the floor to the resource's `raise_floor` to fence off the old holder.
+
+        Raises:
+            Refused: There is no such hold (code `not_held`), or the request is not allowed.
+            UnknownOutcome: Some or all holds may have ended. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
@@ -197,7 +325,9 @@ class ClusterCalls:
             return await self._force([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
-            raise Refused("not_held: nobody holds it", code="not_held", status=409)
+            raise Refused(
+                f"not_held: {key!r} has no holder to release", code="not_held", status=409
+            )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
             return await self._force(tokens[:1], request, Forced((), 0))
@@ -212,7 +342,7 @@ class ClusterCalls:
         return ended
 
     async def _force(self, tokens: list[int], request: Request, before: Forced) -> Forced:
-        """End these holds, one call each. The result includes `before`, that of earlier calls."""
+        """Force-release each token with its own request, and merge the results into `before`."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None
         for each in tokens:
@@ -223,7 +353,9 @@ class ClusterCalls:
                     not_held = error
                     continue
                 if ended:  # some holds have ended, so this is not a plain refusal
-                    raise UnknownOutcome(f"some were ended ({ended}), and then: {error}") from error
+                    raise UnknownOutcome(
+                        f"force release ended only the tokens {ended}; call it again: {error}"
+                    ) from error
                 raise
             ended += map(int, body["released"])
             floor = max(floor, int(body["floor"]))
@@ -246,13 +378,19 @@ class ClusterCalls:
         Args:
             key: The closed key.
             token: The token of the hold that closed it.
-            reason: Why, for the history.
-            operator: Who, for the history.
+            reason: The reason to record in the history.
+            operator: The operator's name to record in the history.
             result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
             retain: Seconds to keep `result`; the default is 30 days.
 
         Returns:
             False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The key may have been resolved. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
         """
         check_key(key)
         if result is not None:

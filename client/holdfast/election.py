@@ -1,10 +1,8 @@
-"""Leader election: one of many candidates leads, with a growing number (`epoch`), and any client can observe it.
+"""Leader election for applications, built on an exclusive lock.
 
-Rules:
-* An election is a lock: the leader holds the key, and its epoch is the token and the fence.
-* If the lease is no longer certain, the leader's body is cancelled (`LockLost`), as with every lock.
-* Observers follow the events of the key, and do not poll. What they see may be out of date. Only a system that checks the epoch can
-  tell the leader from an earlier one.
+The leader holds the key, and its epoch is the fencing token. If the lease becomes uncertain, the leader's block is
+cancelled with `LockLost`. Observers follow events and may lag, so only a resource that checks the epoch can reject a former
+leader.
 """
 
 from __future__ import annotations
@@ -29,41 +27,62 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads. `epoch` is greater than that of every leader before."""
+    """The leader of an election.
+
+    Attributes:
+        owner: The `owner` name of the leading client, if it has one.
+        epoch: A number greater than that of every earlier leader.
+    """
 
     owner: str | None
     epoch: int
 
 
 class Elector(Protocol):
-    """What an election needs of its client."""
+    """The client methods that an election uses."""
 
-    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> Lock[AsyncGrant]: ...
+    def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> Lock[AsyncGrant]:
+        """Create an exclusive lock on a key."""
 
-    def watch(
-        self, prefix: str = "", *, after: int | None = None, restart: bool = False
-    ) -> Watch: ...
+    def watch(self, prefix: str = "", *, after: int | None = None, restart: bool = False) -> Watch:
+        """Watch the events of the keys under a prefix."""
 
-    async def read_lock(self, key: str) -> LockInfo: ...
+    async def read_lock(self, key: str) -> LockInfo:
+        """Read the holders and waiters of a key."""
 
     async def _release(self, grant: Grant) -> bool: ...
 
 
 class Election:
-    """Made by `AsyncClient.election`."""
+    """A leader election on one key, created by `AsyncClient.election`."""
 
     def __init__(self, client: Elector, name: str) -> None:
         self._client = client
         self._name = name
 
     def campaign(self, **keywords: Unpack[HoldKeywords]) -> Campaign:
-        """`async with election.campaign() as leadership`: the body runs while this task leads. The keywords are those of `lock`,
-        but it waits as long as it takes unless `wait` says otherwise. Raises as `lock` does."""
+        """Run for leader. The body of `async with election.campaign() as leadership` runs while this task leads.
+
+        Args:
+            **keywords: The options of `lock`. The default `wait` is unlimited.
+
+        Returns:
+            A context manager that yields a `Leadership`, and raises the same errors as a lock.
+        """
         keywords.setdefault("wait", None)
         return Campaign(self._client, self._client.lock(self._name, **keywords))
 
     async def observe(self) -> AsyncIterator[Leader | None]:
-        """The present leader, then each change; None: there is none. Never ends by itself; raises as `watch` does."""
+        """Follow the leader of the election indefinitely.
+
+        Yields:
+            The current leader, then each change. None means that there is no leader.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
         # The watch begins before the first read, so that no change between the two is missed.
         async with self._client.watch(self._name, restart=True) as watch:
             view = View()
@@ -80,14 +99,14 @@ class Election:
 
 
 class View:
-    """The state of an observer. An event may be older than the state that was read; its token shows this."""
+    """An observer's view of the current leader. Tokens reveal events that are older than the last read."""
 
     def __init__(self) -> None:
         self.leader: Leader | None = None
         self._newest = 0
 
     def look(self, lock: LockInfo) -> None:
-        """The present state, as read."""
+        """Update the leader from a fresh read of the election's lock."""
         holder = lock.holders[0] if lock.holders else None
         self.leader = None if holder is None else Leader(holder.owner, holder.token)
         if holder is not None:
@@ -96,7 +115,7 @@ class View:
             self._newest = max(self._newest, lock.previous.token)
 
     def follow(self, record: Record) -> None:
-        """One event of the key."""
+        """Update the leader from one event of the election's key."""
         if record.kind == "granted" and record.token > self._newest:
             self._newest = record.token
             self.leader = Leader(record.owner, record.token)
@@ -107,7 +126,7 @@ class View:
 
 
 class Campaign:
-    """Made by `Election.campaign`."""
+    """An asynchronous context manager that waits for leadership and resigns on exit. `Election.campaign` creates it."""
 
     def __init__(self, client: Elector, lock: Lock[AsyncGrant]) -> None:
         self._client = client
@@ -126,7 +145,11 @@ class Campaign:
 
 
 class Leadership:
-    """The leadership of this task. `grant` is the hold behind it."""
+    """The current task's term as leader of an election.
+
+    Attributes:
+        grant: The grant of the election's lock.
+    """
 
     def __init__(self, client: Elector, grant: AsyncGrant) -> None:
         self._client = client
@@ -134,7 +157,7 @@ class Leadership:
 
     @property
     def epoch(self) -> int:
-        """The number of this leadership. Pass it to the systems that the leader writes to, which refuse a lower one."""
+        """The fencing token of this term. Pass it to the systems that the leader writes to, which reject lower ones."""
         return self.grant.token
 
     @property
@@ -146,6 +169,10 @@ class Leadership:
         return f"<Leadership by {self.grant!r}>"
 
     async def resign(self) -> bool:
-        """Resign now; leaving the block afterwards raises nothing. Returns whether the cluster has acknowledged it. If not, the
-        release is repeated in the background. False also if the leadership had ended already."""
+        """Give up the leadership now. Leaving the block afterwards raises nothing.
+
+        Returns:
+            True if the cluster acknowledged it. False if the leadership had already ended, or the release is still being
+            retried in the background.
+        """
         return await self._client._release(self.grant)

@@ -1,8 +1,7 @@
-"""All errors that the client raises on purpose: one tree, under `HoldfastError`.
+"""The client's exceptions, all derived from `HoldfastError`.
 
-Rule: an outcome is of one of three kinds. A success raises nothing. A definite refusal (`NotAcquired`, `Refused`, `Unreachable`,
-`SessionLost`) took no effect and never will. `UnknownOutcome` is a type of its own. Each docstring says what the caller should
-do.
+A definite refusal (`NotAcquired`, `Refused`, `Unreachable`, `SessionLost`) had no effect and never will. A request that may
+have taken effect raises `UnknownOutcome`.
 """
 
 from __future__ import annotations
@@ -16,23 +15,35 @@ if TYPE_CHECKING:
 
 
 class LossCode(StrEnum):
-    """Why a lock was lost, for programs; `reason` says it in words."""
+    """The machine-readable cause of a lost lock.
 
-    NOT_RENEWED = "not_renewed"  # no renewal was acknowledged in time: no node could be reached, or this process was stopped
-    SESSION_ENDED = "session_ended"  # the cluster says that the session is over
-    MAX_HOLD = "max_hold"  # the body took longer than `max_hold`
-    NO_PROGRESS = "no_progress"  # `grant.progress()` was not called for `progress_within` seconds
-    CLOSED = "closed"  # the client was closed while the body ran
-    FORCED = "forced"  # an operator ended the hold
-    FORKED = "forked"  # this process is a child of the one that holds the lock
+    Attributes:
+        NOT_RENEWED: No renewal succeeded in time, because no node was reachable or the process stalled.
+        SESSION_ENDED: The cluster ended the session.
+        MAX_HOLD: The hold exceeded `max_hold`.
+        NO_PROGRESS: `grant.progress()` was not called within `progress_within`.
+        CLOSED: The client was closed while the lock was held.
+        FORCED: An operator force-released the lock.
+        FORKED: This process is a forked child of the holder.
+    """
+
+    NOT_RENEWED = "not_renewed"
+    SESSION_ENDED = "session_ended"
+    MAX_HOLD = "max_hold"
+    NO_PROGRESS = "no_progress"
+    CLOSED = "closed"
+    FORCED = "forced"
+    FORKED = "forked"
 
 
 class HoldfastError(Exception):
-    """The root. Catch it if every failure of the lock service means the same: leave the message in the queue, which delivers it
-    again."""
+    """The base class of all Holdfast errors.
+
+    Catch it to treat every failure of the lock service alike, for example by leaving a message for redelivery.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Python would call the class again with the message alone. A pool of processes hangs for ever on an error that fails so.
+        # Default unpickling passes only the message. That fails for some subclasses, and hangs a process pool.
         return _arrived, (type(self), self.args, self.__dict__)
 
 
@@ -45,10 +56,13 @@ def _arrived(
 
 
 class NotAcquired(HoldfastError):
-    """The lock was not granted, and this request never will be. Leave the work to the `holders`, or wait longer.
+    """The lock was not granted, and this request never will be. Skip the work, or retry with a longer wait.
 
-    `code`: `held` (did not wait), `wait_timeout` (the wait ended without a grant). Other refusals have classes of their own:
-    `AlreadyDone`, `InDoubt`, `KeyClosed`, `Deadlock`.
+    Attributes:
+        keys: The requested keys.
+        code: `held` without a wait, `wait_timeout` after one, or the code of a subclass.
+        holders: The current holders, if known.
+        queue_length: The number of waiting requests.
     """
 
     def __init__(
@@ -68,8 +82,13 @@ class NotAcquired(HoldfastError):
 
 
 class AlreadyDone(NotAcquired):
-    """The work of this key was completed, with `result`: do not do it again, and use the result. The cluster stores it for
-    another `remaining` seconds."""
+    """The work for this key was already completed. Use the stored result instead of repeating the work.
+
+    Attributes:
+        closed: The key's done record.
+        result: The stored result.
+        remaining: Seconds until the result expires.
+    """
 
     def __init__(self, message: str, *, keys: tuple[str, ...] = (), closed: Closure) -> None:
         super().__init__(message, keys=keys, code="already_done")
@@ -79,8 +98,13 @@ class AlreadyDone(NotAcquired):
 
 
 class InDoubt(NotAcquired):
-    """The last hold ended uncleanly, and it (or this request, with `require_clean`) requires a check before the next grant. Find
-    out what that holder has done (`closed.token` names its hold), then `resolve` the key; or leave the message."""
+    """The key's previous hold ended uncleanly, and its work must be checked before the next grant.
+
+    Find out what that holder did, then `resolve` the key. An acquire with `require_clean` raises this too.
+
+    Attributes:
+        closed: The record of the unclean end, with the `token` of that hold, if known.
+    """
 
     def __init__(
         self, message: str, *, keys: tuple[str, ...] = (), closed: Closure | None = None
@@ -90,8 +114,12 @@ class InDoubt(NotAcquired):
 
 
 class KeyClosed(NotAcquired):
-    """The key is free, but stays closed for another `remaining` seconds after an unclean end. Leave the message, or wait
-    longer."""
+    """The key is free, but temporarily closed after an unclean end. Retry later, or wait longer.
+
+    Attributes:
+        closed: The record of the unclean end.
+        remaining: Seconds until the key reopens.
+    """
 
     def __init__(self, message: str, *, keys: tuple[str, ...] = (), closed: Closure) -> None:
         super().__init__(message, keys=keys, code="closed")
@@ -100,8 +128,13 @@ class KeyClosed(NotAcquired):
 
 
 class Deadlock(NotAcquired):
-    """Waiting would have closed a circle of tasks that wait for each other: `cycle`, beginning with this one. Release what this
-    task holds, and begin again; better, ask for all the keys in one call, or always in the same order."""
+    """Waiting for the lock would create a cycle of tasks that wait for each other.
+
+    Release this task's locks and retry. To prevent it, acquire all keys in one call, or always in the same order.
+
+    Attributes:
+        cycle: The tasks in the cycle, starting with this one.
+    """
 
     def __init__(
         self, message: str, *, keys: tuple[str, ...] = (), cycle: tuple[Blocked, ...] = ()
@@ -111,8 +144,17 @@ class Deadlock(NotAcquired):
 
 
 class LockLost(HoldfastError):
-    """The lock ended while the body ran (it was cancelled; in the blocking API it continued). Another holder may have the lock by
-    now: stop, change nothing more, and let the fence decide about writes that are under way."""
+    """The lock was lost while its block ran, and another holder may have it now.
+
+    An asynchronous block was cancelled; a blocking one kept running. Make no further changes, and rely on fencing for
+    writes in flight.
+
+    Attributes:
+        keys: The keys that were held.
+        token: The token of the lost hold.
+        reason: A description of the cause.
+        code: The machine-readable cause.
+    """
 
     def __init__(
         self,
@@ -131,8 +173,12 @@ class LockLost(HoldfastError):
 
 
 class NotEnoughTime(HoldfastError):
-    """The work might not end within the hold, so it was not started. Nothing happened: release the lock and leave the message, or
-    take the lock with a longer `ttl`. `needed` and `remaining` are seconds."""
+    """The guarded work was not started, because it might outlast the lock. Retry later, or use a longer `ttl`.
+
+    Attributes:
+        needed: Seconds that the work may take.
+        remaining: Seconds for which the lock was certainly held.
+    """
 
     def __init__(self, message: str, *, needed: float = 0.0, remaining: float = 0.0) -> None:
         super().__init__(message)
@@ -141,24 +187,34 @@ class NotEnoughTime(HoldfastError):
 
 
 class SessionLost(HoldfastError):
-    """The session ended repeatedly while the call was under way. Nothing is held: try again."""
+    """The session ended repeatedly during an acquire. No lock is held, so it is safe to retry."""
 
 
 class Unreachable(HoldfastError):
-    """No node could take the request within the time allowed, and it took no effect. Try again later; look at the
-    endpoints and at the cluster (`holdfast status`)."""
+    """No node accepted the request in time, and it had no effect.
 
-    _may_come = False  # no node responds: a cluster that is starting looks like that
+    Check the endpoints and `holdfast status`, and retry later.
+    """
+
+    _may_come = False  # whether the cluster may still be starting
 
 
 class UnknownOutcome(HoldfastError):
-    """The request may have taken effect: it was sent, and its outcome is still unknown. Do not do the work. The client withdraws
-    the request in the background; a lock that it may have acquired ends with the session at the latest."""
+    """The request was sent and may have taken effect, but no definite response arrived.
+
+    After an acquire, do not start the work. The client withdraws the request in the background, and any lock that it got
+    ends with the session at the latest.
+    """
 
 
 class Refused(HoldfastError):
-    """A definite refusal that is not about who holds the lock; it took no effect. `code` says what to do (see
-    `holdfast.wire.Code`)."""
+    """The request was rejected without effect, for a reason other than lock contention.
+
+    Attributes:
+        code: The error code, a value of `holdfast.wire.Code`.
+        detail: The explanation from the node or store.
+        status: The HTTP status that corresponds to the error.
+    """
 
     def __init__(self, message: str, *, code: str = "", detail: str = "", status: int = 0) -> None:
         super().__init__(message)
@@ -168,7 +224,11 @@ class Refused(HoldfastError):
 
 
 class BadRequest(Refused):
-    """The request itself is wrong: correct `field`. The same request would fail again."""
+    """The request is invalid, and would fail again unless corrected.
+
+    Attributes:
+        field: The name of the invalid field, if known.
+    """
 
     def __init__(
         self,
@@ -184,8 +244,10 @@ class BadRequest(Refused):
 
 
 class PayloadMismatch(Refused):
-    """The key of a `once` function was first used with different arguments. The body did not run, and a retry fails again: reject
-    the message, or give the new request its own key."""
+    """The key of a `once` function was first used with different arguments.
+
+    The body did not run, and a retry fails again. Reject the request, or give it its own key.
+    """
 
 
 class ResultNotStorable(HoldfastError):
@@ -201,11 +263,16 @@ class ResultNotReadable(HoldfastError):
 
 
 class NotAllowed(Refused):
-    """The credential is missing, unknown, or lacks the right: correct the credential, or get the right."""
+    """The credential is missing or unknown, or lacks the permission for this request."""
 
 
 class LimitReached(Refused):
-    """A named limit of the cluster is reached: do less at once, or try again later; of a rate, after `retry_after` seconds."""
+    """A limit or quota of the cluster was reached. Reduce the load, or retry later.
+
+    Attributes:
+        limit: The name of the limit.
+        retry_after: Seconds to wait before a retry, for a rate limit.
+    """
 
     def __init__(
         self,
@@ -223,8 +290,11 @@ class LimitReached(Refused):
 
 
 class NoLongerKept(Refused):
-    """Events before the oldest that the cluster keeps (`first_revision`) were asked for: some that you have not seen are gone. Read
-    the present state anew, and watch from now on."""
+    """The requested events were dropped from the event log. Read the current state again, and watch from now.
+
+    Attributes:
+        first_revision: The oldest revision that is retained.
+    """
 
     def __init__(
         self,
@@ -240,10 +310,12 @@ class NoLongerKept(Refused):
 
 
 class ClientClosed(HoldfastError):
-    """The client was closed: its session is over. Make a new client."""
+    """The client was used after it was closed. Create a new client."""
 
 
 class Unsuitable(HoldfastError):
-    """The store of this address guarantees less than `require` demands, does not support the call (shared locks in SQL, `once`
-    in Redis), or is configured so that its guarantees do not hold (a Redis that may evict locks). It took no effect. The
-    message says what to change: the store, the requirement, or the server's setting."""
+    """The store lacks a required guarantee or feature. The request had no effect.
+
+    The store may not meet `require`, may not support the call, or may be configured unsafely, such as a Redis that evicts
+    keys. The message says what to change.
+    """

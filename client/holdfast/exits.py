@@ -1,8 +1,7 @@
-"""Releases locks when the process is told to end.
+"""Release of locks when the process receives SIGTERM.
 
-Rule: a signal handler of the program is never replaced or reordered. Only where SIGTERM would kill the process at once (the
-default), it becomes a normal end: `SystemExit` in the main thread. So every `with` block unwinds, `asyncio.run` cancels its
-tasks, and the remaining locks are released. No lock is released while its body still runs.
+An existing signal handler is never replaced. Only the default action becomes `SystemExit` in the main thread, so `with`
+blocks unwind and `asyncio.run` cancels its tasks. No lock is released while its block still runs.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ if TYPE_CHECKING:
     from types import FrameType
 
 EXIT_STATUS: Final = 128 + signal.SIGTERM
-"""What a shell reports of a process that SIGTERM killed."""
+"""The exit status that a shell reports for a process killed by SIGTERM."""
 
 
 terminated: Final = threading.Event()
-"""Set once `release_on_sigterm` has turned a SIGTERM into an exit."""
+"""An event that is set once `release_on_sigterm` has turned a SIGTERM into an exit."""
 
 
 def is_failure(error: BaseException | None) -> bool:
@@ -29,12 +28,17 @@ def is_failure(error: BaseException | None) -> bool:
 
 
 def release_on_sigterm() -> bool:
-    """Make SIGTERM an ordinary end of this process, so that its locks are released at once and not after their TTL.
+    """Turn SIGTERM into a normal exit with status 143, so that locks are released instead of expiring.
 
-    Call it once, in the main thread, before the work begins; the exit status becomes 143. Returns False, and changes nothing, if
-    SIGTERM has a handler already or is ignored: then that handler decides (uvicorn, gunicorn and Celery bring their own, which end
-    the process in order). Raises `ValueError` outside the main thread. Threads that are not daemons are waited for, as at any end
-    of a Python process; SIGKILL and a crash release nothing, and the locks end with their TTL.
+    Call it once in the main thread, before the work starts. As at any exit, Python waits for non-daemon threads. After
+    SIGKILL or a crash, locks still expire with their TTL.
+
+    Returns:
+        True if the handler was installed. False if SIGTERM is ignored or has a handler, as under uvicorn, gunicorn or
+        Celery.
+
+    Raises:
+        ValueError: The caller is not the main thread.
     """
     if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         return False

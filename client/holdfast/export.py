@@ -1,7 +1,7 @@
-"""The event log of the cluster as a stream of bytes, from any one of its nodes.
+"""Download of the cluster's event log from one node.
 
-Rule: a file comes from one node. Before the first byte the client may switch to another node. After it a broken connection is an
-error, because halves from two nodes need not fit together. `verifying.py` checks whether a file is complete.
+The client fails over only before the first byte, because parts from two nodes may not fit together. `verifying.py` checks
+that a file is complete.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from holdfast.watch import Source
 
 PIECE_SECONDS: Final = 15.0
-"""A node that sends a file and is silent for so long is frozen."""
+"""The maximum wait for the next chunk of an export before the node counts as frozen."""
 
 
 async def export(source: Source, after: int) -> AsyncIterator[bytes]:
-    """See `AsyncClient.export_history`."""
+    """Yield the event log after a revision in chunks; raise `Unreachable` if the download breaks off."""
     stream = await _begin(source, after)
     try:
         while piece := await stream.read(PIECE_SECONDS):
             yield piece
     except NoAnswer as error:
-        raise Unreachable(f"the export broke off: {error}") from error
+        raise Unreachable(f"the history export broke off; run it again: {error}") from error
     finally:
         stream.close()
 

@@ -1,6 +1,7 @@
-"""How to install the dependencies of an optional part of Holdfast. The distribution's name is only here and in `pyproject.toml`.
+"""Installation hints for Holdfast's optional dependencies.
 
-Holdfast itself need not be on a package index: pip keeps the installed distribution, and fetches only what the extra adds.
+The distribution's name appears only here and in `pyproject.toml`. Holdfast need not be on a package index: pip keeps the
+installed distribution and fetches only what the extra adds.
 """
 
 from __future__ import annotations
@@ -11,5 +12,5 @@ DISTRIBUTION: Final = "holdfast-locks"
 
 
 def install_command(extras: str) -> str:
-    """`extras`: one, or several with commas between them."""
+    """Return the pip command that installs the given comma-separated extras."""
     return f"pip install '{DISTRIBUTION}[{extras}]'"

@@ -1,9 +1,7 @@
-"""A grant: the keys that are held, the token, and for how long the hold is certain.
+"""The grant of a lock: its keys, its fencing token and its remaining safe time.
 
-Rule: `remaining()` never exceeds what the session's lease and the limits of the hold allow. After the lock was released or lost,
-and in a forked child, it stays 0.0. A grant can be read from any thread.
-
-Not known here: the network, and what the session does with the grant. Callbacks are called through `Hooks`.
+`remaining()` never exceeds what the lease and the hold's time limits allow. It is 0.0 after a release or loss, and in a
+forked child. A grant may be read from any thread, and does no I/O.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ if TYPE_CHECKING:
     from holdfast.table.operations import ReleaseOutcome
 
 STAYS_HERE: Final = (
-    "a lock that is held stays in the process that holds it; hand on `grant.fence`, and keep the block open for as long as the "
+    "a held lock cannot be pickled and stays in the process that holds it; pass `grant.fence`, and keep the block open while the "
     "other process works"
 )
 
@@ -38,14 +36,13 @@ LEASE_RAN_OUT: Final = "the lease ran out before a renewal was acknowledged"
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """The callbacks of a lock. `on_at_risk` gets the grant and the seconds left before it is lost, `on_lost` the grant. An
-    awaitable that a callback returns is awaited in the background."""
+    """The `on_at_risk` and `on_lost` callbacks of a lock. Awaitables that they return run in the background."""
 
     on_at_risk: tuple[Callable[[Grant, float], object], ...] = ()
     on_lost: tuple[Callable[[Grant], object], ...] = ()
 
     def and_those(self, of: Hooks) -> Hooks:
-        """These, and those of another level."""
+        """Return these callbacks followed by another set, such as the client's."""
         if of is NO_HOOKS:
             return self
         return Hooks(self.on_at_risk + of.on_at_risk, self.on_lost + of.on_lost)
@@ -55,7 +52,7 @@ NO_HOOKS: Final = Hooks()
 
 
 class Grant:
-    """A hold on one or several keys, made by the client (never by you)."""
+    """A hold on one or more keys. Only the client creates grants."""
 
     __slots__ = (
         "_bound",
@@ -85,22 +82,23 @@ class Grant:
     )
 
     _session: Any
-    """The `Session` that holds it. Not typed here, because that module imports this one."""
+    """The `Session` that holds the lock; untyped to avoid an import cycle."""
     token: int
-    """The number of this grant: greater than that of every grant before it in the cluster."""
+    """The number of this grant, greater than that of every earlier grant in the cluster."""
     fences: Mapping[str, int]
-    """What to hand to the resource for each key; empty for a semaphore of several permits."""
+    """The fencing token of each key; empty for a semaphore with several permits."""
     keys: tuple[str, ...]
-    """The keys that are held, as the cluster names them."""
+    """The held keys, as the cluster reported them."""
     mode: str
+    """The lock mode, `"exclusive"` or `"shared"`."""
     previous_by_key: Mapping[str, Previous | None]
-    """How the last hold of each key ended; None: no earlier one is known."""
+    """How the previous hold of each key ended, or None if none is known."""
     previous_horizon: int
-    """Records of holds up to this token may have been dropped, so None applies only to later ones."""
+    """The token up to which records of previous holds may have been dropped."""
     checkpoint_by_key: Mapping[str, Checkpoint | None]
-    """The last checkpoint of each key when it was granted; None: there was none, or the work was finished."""
+    """The checkpoint that each key had when it was granted, or None."""
     limit: int | None
-    """The permits of the semaphore; None for every other lock."""
+    """The number of permits of a semaphore, or None for other locks."""
 
     def __init__(
         self,
@@ -132,7 +130,7 @@ class Grant:
         holder: object,
         hooks: Hooks,
     ) -> None:
-        """For the client, which makes one in each lock cycle: to pass the parts by their names costs as much as all of this."""
+        """Initialize the grant from the cluster's response. The client calls this directly, because keyword arguments are slow."""
         (
             _,
             _,
@@ -154,35 +152,38 @@ class Grant:
         self._state: Literal["held", "released", "lost"] = "held"
         self._lost: tuple[LossCode, str] | None = None
         self._cancel_bodies: list[Callable[[], object]] = []
-        self._entries = 1  # blocks that are inside; more than one where a lock is re-entered
+        self._entries = 1  # the nesting depth of a reentrant lock
         self._forks = lineage.forks
-        self._notes = 0  # checkpoints of this hold
+        self._notes = 0  # the sequence number of the last checkpoint
         self._outcome: ReleaseOutcome | None = None  # reported with the release
         self._is_attempt = self._is_unclean_on_error = False
 
     @property
     def fence(self) -> int | None:
-        """The number for the resource, which refuses a lower one than it has seen: the token of an exclusive hold, the number of
-        the shared phase of a shared one. None: a semaphore has none, and several shared keys have one each (`fences`)."""
+        """The fencing token to pass to the resource, which rejects any token below the highest that it has seen.
+
+        It equals `token` for an exclusive lock, and concurrent readers share one. It is None for a semaphore, and for
+        shared keys with different `fences`.
+        """
         return one_fence(self.fences)
 
     @property
     def key(self) -> str:
-        """The first of `keys`; the key, when there is one."""
+        """The held key, or the first of several."""
         return self.keys[0]
 
     @property
     def previous(self) -> Previous | None:
-        """The last hold before this one (of several keys: the newest). After a failed or unclean one, work may be half done."""
+        """The most recent earlier hold of any of the keys. If it failed or ended uncleanly, work may be half done."""
         known = [each for each in self.previous_by_key.values() if each is not None]
         return max(known, key=lambda each: each.token, default=None)
 
     @property
     def idempotency_key(self) -> str:
-        """Return the key to send to the provider from a `once` function: a UUID that is the same in every attempt.
+        """The UUID to send to a payment provider from a `once` function; the same in every attempt.
 
         Raises:
-            AttributeError: The grant is of an ordinary lock, whose key may serve many different payments.
+            AttributeError: The grant belongs to an ordinary lock, whose key may serve many payments.
         """
         from holdfast.fencing.idempotency import idempotency_uuid
 
@@ -197,8 +198,18 @@ class Grant:
         self._outcome = "unclean" if self._is_unclean_on_error else "failed"
 
     def fence_for(self, key: str | None = None) -> int:
-        """The fence of `key` (of the first one), for code that must have one. Raises `TypeError` if the hold has none, as that of
-        a semaphore, whose holders a fence cannot tell apart. Raises `KeyError` for a key that is not held."""
+        """Return the fencing token of a key, for code that requires one.
+
+        Args:
+            key: A held key. None means the first.
+
+        Returns:
+            The token to pass to the resource.
+
+        Raises:
+            KeyError: This grant does not hold the key.
+            TypeError: The grant is a semaphore permit, which has no fence.
+        """
         key = self.key if key is None else key
         if key not in self.keys:
             raise KeyError(key)
@@ -207,21 +218,32 @@ class Grant:
         return self.fences[key]
 
     def checkpoint_of(self, key: str) -> Checkpoint | None:
-        """The last checkpoint of an earlier holder of `key`, with its token; None: there is none, or its work was finished. Raises
-        `KeyError` for a key that is not held."""
+        """Return the checkpoint that an earlier holder left for a key.
+
+        Args:
+            key: A held key.
+
+        Returns:
+            The checkpoint with its token, or None if there is none or the work was finished.
+
+        Raises:
+            KeyError: This grant does not hold the key.
+        """
         return self.checkpoint_by_key[key]
 
     @property
     def previous_checkpoint(self) -> Checkpoint | None:
-        """The same of the key; of several keys the newest."""
+        """The newest checkpoint that an earlier holder left for any of the keys, or None."""
         known = [each for each in self.checkpoint_by_key.values() if each is not None]
         return max(known, key=lambda each: each.token, default=None)
 
     def remaining(self) -> float:
-        """Seconds for which the lock is certainly still held, on a clock that also runs in suspend. 0.0: uncertain, or over.
+        """Return the seconds for which the lock is certainly still held.
 
-        Grows with every renewal, so it is a lower bound; never more than what is left of `max_hold` and `progress_within`. A
-        forked child never holds its parent's lock.
+        Each renewal raises the value, up to the limits of `max_hold` and `progress_within`. Time in system suspend counts.
+
+        Returns:
+            A lower bound in seconds. It is 0.0 if the hold is uncertain or over, and in a forked child.
         """
         if self._state != "held" or lineage.forks != self._forks:
             return 0.0
@@ -231,46 +253,62 @@ class Grant:
 
     @property
     def renewals_failed(self) -> int:
-        """Attempts to renew that have failed since the last one that was acknowledged; 0 while all is well."""
+        """The number of failed renewal attempts since the last successful one."""
         return self._lease.renewals_failed
 
     def safe_for(self, seconds: float) -> bool:
-        """Whether work that takes at most `seconds` surely ends within the hold, even without another renewal.
+        """Check whether work can finish within the hold even without another renewal.
 
-        Ask before a call that cannot be undone, with that call's time-out.
+        Args:
+            seconds: The longest that the work can take, such as the timeout of an irreversible call.
+
+        Returns:
+            True if the lock is certainly held for longer than `seconds`.
         """
         return self.remaining() > seconds
 
     def guard(self, seconds: float) -> Guard:
-        """Refuse to start a call that might not end within the hold: `with grant.guard(5): provider.capture(timeout=5)`.
+        """Refuse to start a call that might outlast the hold.
 
-        `seconds`: the time-out of the outside call. Raises `NotEnoughTime` at once, so that the bare call is a check as well;
-        leaving the block raises `LockLost` if the lock was lost meanwhile. While renewal works, a guard of up to 60 % of the TTL
-        always passes (renewal is due after a third of it).
+        Use it as `with grant.guard(5): provider.capture(timeout=5)`, or call it alone as a check. While renewals succeed, a
+        guard of up to 60 % of the TTL always passes.
+
+        Args:
+            seconds: The timeout of the guarded call.
+
+        Returns:
+            A context manager that raises `LockLost` on exit if the lock was lost meanwhile.
+
+        Raises:
+            NotEnoughTime: The lock is not certainly held for `seconds`.
+            ValueError: `seconds` is negative.
         """
         return Guard(self, seconds)
 
     def progress(self) -> None:
-        """Report progress, for `progress_within`; from any thread. Raises `LockLost` if the lock is lost, so that a loop that
-        reports its progress also ends."""
+        """Report progress, which restarts the `progress_within` timer. Safe from any thread.
+
+        Raises:
+            LockLost: The lock is lost, so the work must stop.
+        """
         if self._bound is not None and self.remaining() > 0.0:
             self._bound.progressed(self._clock.now())
         self._raise_if_lost()
 
     @property
     def is_lost(self) -> bool:
-        """The hold ended, or may have ended, without having been released."""
+        """Whether the hold has ended, or may have ended, without a release."""
         return self._loss() is not None
 
     @property
     def lost_reason(self) -> str | None:
-        """Why, in words; None while it is held and after an orderly release."""
+        """A description of why the lock was lost, or None if it is held or was released."""
         loss = self._loss()
         return None if loss is None else loss[1]
 
     @property
     def lost_code(self) -> LossCode | None:
-        """Why, for programs; None while it is held and after an orderly release."""
+        """The machine-readable cause of the lock's loss, or None if it is held or was released."""
         loss = self._loss()
         return None if loss is None else loss[0]
 
@@ -283,7 +321,7 @@ class Grant:
         return f"<Grant token={self.token} keys={len(self.keys)} {state} remaining={self.remaining():.3f}s>"
 
     def _left_by(self, error: BaseException) -> None:
-        """Note the exception that leaves a block. Of re-entered blocks the outermost decides, because it may handle the error."""
+        """Record the exception that exits a block. Only the outermost re-entered block counts, since it may handle the error."""
         if self._entries == 1 and self._outcome != "no_effect" and is_failure(error):
             self.mark_failed()
 
@@ -316,14 +354,14 @@ class Grant:
             raise error
 
     def _released(self) -> bool:
-        """Held -> released. False: it was over already."""
+        """Mark a held grant as released; return False if it had already ended."""
         if self._state != "held":
             return False
         self._state = "released"
         return True
 
     def _lose(self, code: LossCode, reason: str) -> bool:
-        """Held -> lost. False: it was over already."""
+        """Mark a held grant as lost; return False if it had already ended."""
         if self._state != "held":
             return False
         self._lost = (code, reason)
@@ -332,18 +370,18 @@ class Grant:
 
 
 def one_fence(fences: Mapping[str, int]) -> int | None:
-    """The fence that all keys share; None if there is none."""
+    """Return the fencing token that all keys share, or None."""
     found = iter(fences.values())
     first = next(found, None)
     return first if all(each == first for each in found) else None
 
 
 class Guard:
-    """A block that is entered only if the hold certainly lasts for another `seconds`. Made by `Grant.guard`."""
+    """A context manager that is entered only if the lock is certainly held long enough. `Grant.guard` creates it."""
 
     def __init__(self, grant: Grant, seconds: float) -> None:
         if not seconds >= 0:
-            raise ValueError(f"a guard is for a number of seconds, 0 or more; not {seconds!r}")
+            raise ValueError(f"guard needs a number of seconds, 0 or more, not {seconds!r}")
         self._grant = grant
         self._seconds = seconds
         self._check()
@@ -370,7 +408,7 @@ class Guard:
         if left > self._seconds:
             return
         told = (
-            f"the lock is surely held for {left:.2f} s more, and the call may take "
+            f"the lock is only guaranteed for {left:.2f} s more, and the call may take "
             f"{self._seconds:g} s: it was not started"
         )
         if (loss := grant._loss()) is not None:
@@ -383,19 +421,19 @@ class Guard:
 
 
 def usable_of(ttl: float) -> float:
-    """What is left of a TTL just before its renewal is due: what a holder can count on at any moment while renewal works."""
+    """Return the lease time that remains just before a renewal, the minimum while renewals succeed."""
     return ttl * (1 - MARGIN_FRACTION - RENEW_FRACTION) - MARGIN_SECONDS
 
 
 def ttl_for(seconds: float) -> float:
-    """A round TTL of which `seconds` are usable at any moment, a renewal being a second late."""
+    """Return a whole-second TTL that always leaves `seconds` of lease, even if a renewal is a second late."""
     return -(-(seconds + 1.0 + MARGIN_SECONDS) // (1 - MARGIN_FRACTION - RENEW_FRACTION))
 
 
 def loss_of(bound: Bound | None, now: float) -> tuple[LossCode, str] | None:
-    """Whether a bound has passed at `now`, and which."""
+    """Return the loss code and reason if a hold has exceeded a time limit at `now`, or None."""
     if bound is None or now < bound.ends_at():
         return None
     if bound.is_out_of_time(now):
-        return LossCode.MAX_HOLD, f"it was held for max_hold, {bound.max_hold:g} s"
+        return LossCode.MAX_HOLD, f"the hold exceeded max_hold of {bound.max_hold:g} s"
     return LossCode.NO_PROGRESS, f"no progress was reported for {bound.progress_within:g} s"

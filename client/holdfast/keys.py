@@ -1,11 +1,11 @@
-"""What can be the key of a lock: one rule for the client, templates, HTTP, the stream, stores and the command.
+"""Validation of lock keys, shared by the client, the server, the stores and the command line.
 
 Two keys are the same lock if they are the same text, code point by code point. Two different keys must therefore not look alike.
 A requested key has no invisible characters, no space at its ends, and is in Unicode's composed form (NFC), in which "ë" is one
 character. Other keys are refused and not converted, because clients and nodes of two versions might convert them differently, and
 so take one text for two locks.
 
-Rule: pure. It applies to requested keys. Keys that were stored before this rule existed can still be read, listed, forced and
+The validation applies to requested keys. Keys that were stored before this rule existed can still be read, listed, forced and
 released.
 """
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 NAMED_MAX: Final = 3
-"""Keys that one message names."""
+"""The maximum number of keys listed in one message."""
 
 
 def why_no_key(text: str) -> str | None:
-    """Why nobody gets a lock on this: the end of a sentence that begins with its name. None: it may be one."""
+    """Return why a text is not a valid lock key, as a phrase to follow the key, or None if it is valid."""
     if text.isascii() and text.isprintable():
         return "begins or ends with a space" if text.strip(" ") != text else None
     import unicodedata
@@ -39,7 +39,7 @@ def why_no_key(text: str) -> str | None:
 
 
 def keys_of(keys: str | Sequence[str]) -> tuple[str, ...]:
-    """One key or several. Raises `ValueError` for none, and `TypeError` for what is no text."""
+    """Return one or more keys as a tuple; raise `ValueError` if there are none, and `TypeError` for a non-string."""
     if isinstance(keys, str):
         return (keys,)
     several: object = keys
@@ -49,23 +49,23 @@ def keys_of(keys: str | Sequence[str]) -> tuple[str, ...]:
     for each in found:
         check_key(each)
     if not found:
-        raise ValueError("no key was given")
+        raise ValueError("no key was given; pass at least one key to lock")
     return found
 
 
 def check_key(key: object) -> None:
-    """Raises `TypeError` that says what to write."""
+    """Raise a `TypeError` with a suggested fix unless the key is a string."""
     if isinstance(key, str):
         return
     if isinstance(key, bytes | bytearray):
-        raise TypeError("a key is text, not bytes: write key.decode()")
+        raise TypeError("a key must be text, not bytes: write key.decode()")
     if key is None:
-        raise TypeError("a key is text, not None")
-    raise TypeError(f"a key is text, not {type(key).__name__}: write str(key)")
+        raise TypeError("a key must be text, not None")
+    raise TypeError(f"a key must be text, not {type(key).__name__}: write str(key)")
 
 
 def named(keys: Sequence[str]) -> str:
-    """For a message: the first few, and how many more there are."""
+    """Format the first few keys and a count of the rest for a message."""
     more = len(keys) - NAMED_MAX
     told = ", ".join(map(repr, keys[:NAMED_MAX])) or "the lock"
     return f"{told} and {more} more" if more > 0 else told

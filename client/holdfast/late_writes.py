@@ -1,8 +1,7 @@
-"""Tells the cluster of late writes that a resource has refused, so that operators see them beside the lock.
+"""Best-effort reports to the cluster about stale writes that a fenced resource rejected.
 
-Rule: it never delays the write or changes its outcome. A report that does not arrive is dropped. Each node keeps its reports in
-memory, so every node is told. Reports are few: each one means that a lock was lost, and a writer that repeats its late write is
-reported once.
+A report never delays the write or changes its outcome, and is not retried. It goes to every node, because nodes keep
+reports only in memory. A repeated stale write is reported once.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 AT_ONCE_MAX: Final = 16
-"""Reports under way; further ones are dropped."""
+"""The maximum number of reports in flight; further ones are dropped."""
 
 TOLD_MAX: Final = 1_000
-"""Reports that are remembered, so that none is sent twice."""
+"""The number of sent reports remembered for deduplication."""
 
 ATTEMPT_SECONDS: Final = 1.0
-"""A client that is closed waits for its reports, so they have to be short."""
+"""The timeout of one report; short, because a closing client waits for its reports."""
 
 
 class LateWrites:
-    """The reports of one client. Used on its event loop."""
+    """Sends one client's reports of stale writes, on its event loop."""
 
     def __init__(self, requester: Requester, sessions: Sessions) -> None:
         self._requester = requester
@@ -46,9 +45,9 @@ class LateWrites:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def tell(self, stale: Stale) -> None:
-        """Report it in the background."""
+        """Report a rejected stale write to all nodes in the background."""
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:  # the tasks of the previous one have ended with it
+        if loop is not self._loop:  # the previous loop's tasks ended with it
             self._loop, self._under_way = loop, set()
         write = (stale.key, stale.fence)
         if write in self._told:
@@ -78,9 +77,9 @@ class LateWrites:
                 endpoint, request, seconds=ATTEMPT_SECONDS
             )
         except (NotSent, NoAnswer, HoldfastError) as error:
-            log.debug("%s was not told of a refused late write: %s", endpoint, error)
+            log.debug("cannot report a refused late write to %s: %s", endpoint, error)
             return
-        if answer.code == wire.Code.NOT_FOUND:  # an earlier version, or a store that is no cluster
-            log.debug("%s does not know of late writes", endpoint)
+        if answer.code == wire.Code.NOT_FOUND:  # an older node, or the memory store
+            log.debug("%s does not support reports of late writes", endpoint)
         elif answer.code is not None:
             log.warning("a refused late write was not reported: %s", refusal(answer))

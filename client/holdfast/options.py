@@ -1,13 +1,13 @@
-"""The options of a lock: the one place where they are written down, for `lock` of the asynchronous and of the blocking client.
+"""The options of a lock, defined once for the asynchronous and the blocking client.
 
 To add an option:
-1. Add it to `LockKeywords` (its type, for type checkers) and to `LockOptions` (its default and its meaning).
-2. Check it in `LockOptions.__post_init__`. If the cluster has to know it, send it in `LockOptions.body`.
 
-`lock`, `locked`, `shared`, `semaphore` and `campaign` of both clients take it from then on, and `help()` shows it.
+1. Add its type to `LockKeywords`, and its default and description to `LockOptions`.
+2. Validate it in `LockOptions.__post_init__`.
+3. If the cluster needs it, add a field to `AcquireBody` and set it in `LockOptions.body`. Requests that set it skip the
+  fast path, and use plain HTTP until the stream protocol has a position for it.
 
-Rule: values only. A wrong argument raises `ValueError` before anything is sent. What only the cluster can judge, such as the
-length of a key, is left to the cluster.
+All lock methods then accept it, and `help()` shows it. Limits that only the cluster knows are checked there.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ OnUnclean: TypeAlias = Literal["grant", "delay", "refuse"]
 C = TypeVar("C", bound="Callable[..., object]")
 
 WAITS_KNOWN_MAX: Final = 64
-"""A program has a few; one that counts down makes its options anew each time."""
+"""The number of cached option objects for locks that set only `wait`."""
 
 
 class HoldKeywords(TypedDict, total=False):
-    """The options of `shared`, `semaphore` and `campaign`: all but those that say how many may hold the lock."""
+    """The keyword options of `shared`, `semaphore` and `campaign`: all lock options except `mode` and `limit`."""
 
     wait: float | None
     ttl: float | None
@@ -57,7 +57,7 @@ class HoldKeywords(TypedDict, total=False):
 
 
 class LockKeywords(HoldKeywords, total=False):
-    """The options of `lock` and `locked`."""
+    """The keyword options of `lock` and `locked`."""
 
     mode: Mode
     limit: int | None
@@ -65,20 +65,23 @@ class LockKeywords(HoldKeywords, total=False):
 
 @value
 class LockOptions:
-    """The options of one lock, checked, with their defaults. Raises `ValueError`. The text below is shown by `help(client.lock)`.
+    """The validated options of one lock. An invalid value raises `ValueError`.
 
-    `wait`: seconds to wait in the queue; 0: do not wait; None: as long as it takes.
-    `ttl`: seconds; the lock gets a session of its own with this TTL.
-    `max_hold`: seconds after which the lock is lost, even if it could be renewed. The lock gets a session of its own.
-    `progress_within`: the same, counted from the last `grant.progress()`.
-    `context`: a short note for people who inspect the cluster. The name of the task is added to it.
-    `reentrant`: if this task (thread) already holds the keys, enter once more under the same grant.
-    `mode`, `limit`: see `shared` and `semaphore`.
-    `on_unclean`: what happens to the keys if this hold expires or is forced: `grant` them to the next waiter, `delay` that for
-    `delay` seconds, or `refuse` every request until an operator resolves it.
-    `require_clean`: do not acquire if the last hold expired or was forced.
-    `on_at_risk(grant, seconds_left)`, `on_lost(grant)`: callbacks as of the client, for this lock only.
-    `unclean_on_error`: count leaving the block with an exception as an unclean end, for `on_unclean` and `require_clean`.
+    * `wait`: Seconds to wait in the queue. 0 does not wait, and None waits without limit.
+    * `ttl`: The lease in seconds of a dedicated session for this lock.
+    * `max_hold`: Seconds after which the lock is lost even if it could be renewed. Uses a dedicated session.
+    * `progress_within`: Seconds without `grant.progress()` after which the lock is lost. Uses a dedicated session.
+    * `context`: A short note that operators see, followed by the name of the task.
+    * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant.
+    * `mode`: `"exclusive"` or `"shared"`.
+    * `limit`: The number of permits, which makes a shared lock a semaphore.
+    * `on_unclean`: What follows if this hold expires or is forced. `"grant"` serves the next waiter, `"delay"` closes the
+      keys for a while, and `"refuse"` closes them until an operator resolves them.
+    * `delay`: Seconds to keep the keys closed with `on_unclean="delay"`.
+    * `require_clean`: Whether to refuse the acquire if the previous hold ended uncleanly.
+    * `on_at_risk`: Called with the grant and the seconds left when this lock is about to be lost.
+    * `on_lost`: Called with the grant when this lock is lost.
+    * `unclean_on_error`: Whether an exception in the block is an unclean end, for `on_unclean` and `require_clean`.
     """
 
     wait: float | None = 0.0
@@ -107,7 +110,7 @@ class LockOptions:
         _check_unclean(self.on_unclean, self.delay)
 
     def body(self) -> dict[str, Any]:
-        """The fields of the request to the cluster. An option that was not given is not sent."""
+        """Return a new dictionary of the acquire request's fields that these options set to non-default values."""
         body: dict[str, Any] = {}
         if self.mode != "exclusive":
             body["mode"] = self.mode
@@ -123,7 +126,7 @@ class LockOptions:
 
     @property
     def wait_seconds(self) -> float:
-        """Infinity for "as long as it takes"."""
+        """The maximum wait in seconds, or infinity if it is unlimited."""
         return math.inf if self.wait is None else self.wait
 
     @property
@@ -133,12 +136,14 @@ class LockOptions:
 
     @property
     def is_bounded(self) -> bool:
-        """Whether the hold may end although its session could be renewed."""
+        """Whether `max_hold` or `progress_within` limits the hold."""
         return self.max_hold is not None or self.progress_within is not None
 
     def session_ttl(self, usual: float) -> float | None:
-        """The TTL of a separate session for this lock; None: the lock uses the client's session. A bounded hold needs a separate
-        one, because only its renewal has to stop."""
+        """Return the TTL of this lock's dedicated session, or None if it uses the shared session.
+
+        A hold with a time limit needs a dedicated session, so that its renewal can stop without affecting other locks.
+        """
         if self.ttl is not None:
             return self.ttl
         return usual if self.is_bounded else None
@@ -155,7 +160,7 @@ class AttemptOptions(LockOptions):
         """Skip the checks, which ran when the function was decorated."""
 
     def body(self) -> dict[str, Any]:
-        """Return the fields of the request."""
+        """Return the acquire request's fields, including the attempt's digest and recovery flag."""
         body = LockOptions.body(self)
         body["attempt"] = bodies.AttemptBody(self.digest, self.recover)
         return body
@@ -168,19 +173,22 @@ _INSTEAD: Final = {
     "blocking": "wait=0 not to wait for it",
     "blocking_timeout": "wait for how long to wait for it",
 }
-"""For those who know the locks of redis-py and of Python: what their options are called here."""
+"""The equivalents to suggest for option names of redis-py and `threading` locks."""
 
 
 def lock_options(
     keywords: LockKeywords,
     run: Callable[[Callable[..., object]], Callable[..., object]] | None = None,
 ) -> LockOptions:
-    """Checked options. `run`: wraps each callback. Raises `ValueError`, and `TypeError` for an option that does not exist."""
+    """Build validated lock options from keywords, wrapping each callback with `run`.
+
+    Raises `ValueError` for an invalid value, and `TypeError` for an unknown option.
+    """
     if not keywords:
         return DEFAULTS
     wait = keywords.get("wait")
     if len(keywords) == 1 and type(wait) in (int, float):
-        return _waiting(wait)  # what most locks are told
+        return _waiting(wait)  # the most common case
     given: dict[str, Any] = {**keywords}
     if run is not None:
         for name in _CALLBACKS:
@@ -204,7 +212,7 @@ def _waiting(wait: float) -> LockOptions:
 
 
 def shows_options(call: C) -> C:
-    """A decorator for a method with `**keywords: Unpack[LockKeywords]`: `help()` and `inspect.signature` show every option."""
+    """Decorate a method so that `help()` and `inspect.signature` list every lock option instead of `**keywords`."""
     signature = inspect.signature(call)
     own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
     options = [
@@ -213,15 +221,15 @@ def shows_options(call: C) -> C:
     ]
     shown: Any = call
     shown.__signature__ = signature.replace(parameters=[*own, *options])
-    options_text = (LockOptions.__doc__ or "").partition("\n\n")[2]
-    shown.__doc__ = f"{call.__doc__}\n\n{options_text}"
+    options_text = (inspect.getdoc(LockOptions) or "").partition("\n\n")[2]
+    shown.__doc__ = f"{inspect.getdoc(call)}\n\n{options_text}"
     return call
 
 
 def hooks_of(
     on_at_risk: Callable[[Grant, float], object] | None, on_lost: Callable[[Grant], object] | None
 ) -> Hooks:
-    """The callbacks of a client, or of a lock."""
+    """Bundle the optional `on_at_risk` and `on_lost` callbacks of a client or a lock."""
     if on_at_risk is None and on_lost is None:
         return NO_HOOKS
     return Hooks(
@@ -231,49 +239,53 @@ def hooks_of(
 
 
 def check_ttl(ttl: float) -> None:
-    """Raises `ValueError` for a TTL that no cluster takes."""
+    """Raise `ValueError` unless the TTL is a positive number of seconds within the protocol's maximum."""
     if not (is_number(ttl) and 0 < ttl * MS_PER_SECOND <= wire.TTL_MS_MAX):
-        raise ValueError(f"ttl is a number of seconds up to {wire.TTL_MS_MAX // 1000}, not {ttl!r}")
+        raise ValueError(
+            f"ttl must be a positive number of seconds up to {wire.TTL_MS_MAX // 1000}, not {ttl!r}"
+        )
 
 
 def check_wait(wait: float | None) -> None:
-    """Raises `ValueError`."""
+    """Raise `ValueError` unless `wait` is None or a non-negative number of seconds."""
     if wait is not None and not (is_number(wait) and wait >= 0):
         raise ValueError(
-            f"wait is a number of seconds, 0 (not at all) or more, or None (as long as it takes); not {wait!r}"
+            f"wait must be a number of seconds, 0 or more, or None for no limit; not {wait!r}"
         )
 
 
 def check_bound(name: str, seconds: float | None) -> None:
-    """Raises `ValueError` for a bound that is not a positive, finite number of seconds."""
+    """Raise `ValueError` unless a time limit is None or a positive, finite number of seconds."""
     if seconds is not None and not (is_number(seconds) and seconds > 0 and math.isfinite(seconds)):
-        raise ValueError(f"{name} is a positive number of seconds, or None; not {seconds!r}")
+        raise ValueError(f"{name} must be a positive number of seconds, or None; not {seconds!r}")
 
 
 def is_number(value: object) -> bool:
-    """Whether `value` is a number of seconds. True is refused: `wait=True` would mean one second, which nobody intends."""
+    """Return whether a value is numeric. True is excluded, because `wait=True` would silently mean one second."""
     return hasattr(value, "__float__") and value is not True
 
 
 def _check_mode(mode: Mode, limit: int | None) -> None:
     if mode not in ("exclusive", "shared"):
-        raise ValueError(f"mode is 'exclusive' or 'shared', not {mode!r}")
+        raise ValueError(f"mode must be 'exclusive' or 'shared', not {mode!r}")
     if limit is None:
         return
     if mode != "shared":
-        raise ValueError("a limit of holders is for mode='shared': an exclusive lock has one")
+        raise ValueError("limit requires mode='shared'; an exclusive lock has only one holder")
     if isinstance(limit, bool) or not (1 <= limit <= wire.LIMIT_MAX):
-        raise ValueError(f"limit is between 1 and {wire.LIMIT_MAX}, not {limit!r}")
+        raise ValueError(f"limit must be between 1 and {wire.LIMIT_MAX}, not {limit!r}")
 
 
 def _check_unclean(on_unclean: OnUnclean, delay: float | None) -> None:
     if on_unclean not in ("grant", "delay", "refuse"):
-        raise ValueError(f"on_unclean is 'grant', 'delay' or 'refuse', not {on_unclean!r}")
+        raise ValueError(f"on_unclean must be 'grant', 'delay' or 'refuse', not {on_unclean!r}")
     if (delay is not None) != (on_unclean == "delay"):
-        raise ValueError("delay belongs to on_unclean='delay', and that needs a delay")
+        raise ValueError("delay and on_unclean='delay' must be set together")
     if delay is not None and not (1 <= delay * MS_PER_SECOND <= wire.DELAY_MS_MAX):
-        raise ValueError(f"delay is 0.001 to {wire.DELAY_MS_MAX // 1000} seconds, not {delay!r}")
+        raise ValueError(
+            f"delay must be 0.001 to {wire.DELAY_MS_MAX // 1000} seconds, not {delay!r}"
+        )
 
 
 DEFAULTS: Final = LockOptions()
-"""The options of `client.lock(key)`."""
+"""The default lock options, used when no keyword is given."""

@@ -1,6 +1,6 @@
-"""The pytest plugin: one fixture, and the end of a test that uses it.
+"""The pytest plugin that provides the `holdfast_cluster` fixture.
 
-Rule: pytest loads this module wherever Holdfast is installed, so it imports nothing until the fixture is used.
+pytest loads this module wherever Holdfast is installed, so the client is imported only when the fixture is used.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def holdfast_cluster() -> Iterator[Cluster]:
-    """An in-memory cluster on a virtual clock, which fails on demand: see `holdfast.testing`."""
+    """Provide an in-memory cluster with a virtual clock and fault injection.
+
+    Yields:
+        A `holdfast.testing.Cluster` that is closed after the test.
+    """
     from holdfast.testing.cluster import Cluster
 
     with Cluster() as cluster:
@@ -26,9 +30,11 @@ def holdfast_cluster() -> Iterator[Cluster]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item: pytest.Item) -> None:
-    """A test may leave tasks behind in the middle of their work: a worker that stands still, for example. They are cancelled with
-    their event loop, before the fixture ends, and give back their locks then. No fault, and no time that stands still, may keep
-    them from it for ever."""
+    """Clear the simulated faults before a test's fixtures are torn down.
+
+    Leftover tasks release their locks when their event loop closes. A remaining partition or pause would block them for
+    ever.
+    """
     cluster: Cluster | None = getattr(item, "funcargs", {}).get("holdfast_cluster")
     if cluster is not None:
         cluster.mend()

@@ -1,8 +1,7 @@
-"""The settings of a client: the checked arguments of `connect`, and the ports to clock, network and randomness.
+"""Client settings, and the replaceable clock, randomness and transport of a client.
 
-Rule: values only, and no I/O. Settings can be pickled: a process that is started with a client as an argument (spawn, forkserver)
-makes its own client from them, which holds no locks. Objects that belong to one process, such as a TLS context, are made again
-there.
+Settings can be pickled, so a spawned process builds its own client from them, without any locks. The TLS context is rebuilt
+there from its files.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 TTL_SECONDS: Final = 10.0
-"""Long enough for an election and a pause of the garbage collector, short enough to wait for after a crash."""
+"""The default lease: long enough for a leader election or a GC pause, and short enough to wait out after a crash."""
 TIMEOUT_SECONDS: Final = 15.0
-"""Rides out an election, a node that hangs, and a restart of the whole cluster on one machine."""
+"""The default request timeout, which outlasts a leader election, a hung node or a restart of a local cluster."""
 SESSION_ID_BYTES: Final = 16
-"""128 random bits, because a caller that knows the id may act as the session."""
+"""The random bytes in a session id. It must be unguessable, because it authorizes requests for the session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What `connect` was told."""
+    """The validated arguments of `connect`."""
 
     endpoints: tuple[str, ...]
     ttl: float = TTL_SECONDS
@@ -46,19 +45,19 @@ class Settings:
     timeout: float = TIMEOUT_SECONDS
     encoding: Encoding = "json"
     stream: bool = True
-    """Whether the calls to a cluster go over one connection to a node, where that is possible."""
+    """Whether to multiplex requests over a WebSocket when the node supports it."""
     token: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
     hooks: Hooks = field(default_factory=Hooks)
     on_renewed: Callable[[float], object] | None = None
     store: StoreAddress | None = None
-    """Where the locks are, if not in a cluster."""
+    """The address of the memory, SQL or Redis store, or None for a cluster."""
 
     def __reduce__(self) -> tuple[Callable[[dict[str, Any]], Settings], tuple[dict[str, Any]]]:
-        """On the way to another process. Raises `TypeError` for what would be something else there."""
+        """Pickle the settings; raise `TypeError` for a memory store or a TLS context that cannot be rebuilt."""
         if self.store is not None and self.store.capabilities.store.startswith("memory"):
             raise TypeError(
-                f"a client of {self.store.shown} stays in its process, and so do its locks; for several processes take "
+                f"a client of {self.store.shown} cannot be pickled and stays in its process; for several processes use "
                 "sqlite:///locks.db or a cluster"
             )
         values = {each.name: getattr(self, each.name) for each in fields(self)}
@@ -66,8 +65,8 @@ class Settings:
             values["tls"] = files_of(self.tls)
             if values["tls"] is None:
                 raise TypeError(
-                    "a TLS context cannot go to another process: make it with holdfast.tls_context, which is done again "
-                    "there from its files, or make the client in that process"
+                    "this TLS context cannot be pickled; create it with holdfast.tls_context, "
+                    "or create the client in the other process"
                 )
         return _arrived, (values,)
 
@@ -79,7 +78,7 @@ def _arrived(values: dict[str, Any]) -> Settings:
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """Time, randomness, identity and network; tests and the simulator replace them."""
+    """The clock, randomness, session id generator and transport of a client, which tests may replace."""
 
     clock: Clock = field(default_factory=BootClock)
     draw: Callable[[], float] = field(default_factory=lambda: random.SystemRandom().random)
@@ -103,21 +102,24 @@ def settings_of(
     require: str | Sequence[str] = (),
     on_renewed: Callable[[float], object] | None = None,
 ) -> Settings:
-    """Checked settings. Raises `ValueError`, `TypeError`, and `Unsuitable` for a store that does not give what `require` says."""
+    """Validate the arguments of `connect` and return them as settings.
+
+    Raises `ValueError` or `TypeError` for an invalid argument, and `Unsuitable` if the store does not meet `require`.
+    """
     check_ttl(ttl)
     if not (is_number(timeout) and timeout > 0 and math.isfinite(timeout)):
-        raise ValueError(f"timeout is a positive number of seconds, not {timeout!r}")
+        raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
     if encoding not in ("json", "msgpack"):
-        raise ValueError(f"encoding is 'json' or 'msgpack', not {encoding!r}")
+        raise ValueError(f"encoding must be 'json' or 'msgpack', not {encoding!r}")
     if token is not None and (why_not := why_no_bearer(token)) is not None:
         raise ValueError(f"the bearer token {why_not}")
     given: object = endpoints
     if given is None:
-        raise TypeError("no address was given, but None: is the variable set that it comes from?")
+        raise TypeError("endpoints must be an address, not None: is the variable set?")
     store = parse_store(endpoints)
     if store is not None and (token is not None or tls is not None):
         raise ValueError(
-            "token and tls are for the nodes of a cluster; a store has its credentials in its address"
+            "token and tls apply only to a cluster; put a store's credentials in its address"
         )
     capabilities.check(capabilities.CLUSTER if store is None else store.capabilities, require)
     return Settings(

@@ -1,8 +1,8 @@
-"""Checks an exported event log without the cluster: that no record was changed, removed or inserted.
+"""Offline verification that no record of an exported event log was changed, removed or inserted.
 
     hash of a block = BLAKE2b-256(hash of the block before || its first revision, 8 bytes big-endian || its records in msgpack)
 
-Rule: every line is accounted for, and what no hash covers is reported as such: the records of the last, open block, and the name
+Every line is accounted for, and what no hash covers is reported as such: the records of the last, open block, and the name
 of the cluster. A chain that was forged as a whole is consistent in itself. To detect that, compare the `head` with one that you
 noted elsewhere, or with the `before` of a later file. This module needs no client and no server, and holds one block at a time.
 """
@@ -37,15 +37,25 @@ MEMBERS: Final = (
     "operator",
     "reason",
 )
-"""What is hashed of a record, in this order, up to the last that is there."""
+"""The fields of a record that are hashed, in order. Trailing absent fields are left out."""
 MEMBERS_MIN: Final = 5
-"""Those that every record has."""
+"""The number of leading fields that every record has."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """A file that is whole. `before`: the hash that its first block follows (the `head` of the file before it); `head`: that of
-    its last block. The last `uncovered` records are in no block yet."""
+    """The summary of an export that passed verification.
+
+    Attributes:
+        cluster: The cluster's name, which no hash covers.
+        first_revision: The revision of the first record.
+        last_revision: The revision of the last record.
+        records: The number of records.
+        blocks: The number of hashed blocks.
+        uncovered: The number of trailing records that no hash covers yet.
+        before: The hash that precedes the first block, which is the `head` of the previous export.
+        head: The hash of the last block.
+    """
 
     cluster: str
     first_revision: int
@@ -58,8 +68,13 @@ class Verified:
 
 
 class Tampered(HoldfastError):
-    """The file is not what the cluster wrote. Trust nothing from `block` on (the first revision of the first bad block; None: the
-    file itself is not whole). `line`: where, counted from 1. Export it again, and compare the two."""
+    """The export differs from what the cluster wrote. Export it again, and compare the two files.
+
+    Attributes:
+        reason: The check that failed.
+        line: The line number, counted from 1.
+        block: The first revision of the first untrustworthy block, or None if the fault is outside any block.
+    """
 
     def __init__(self, reason: str, *, line: int, block: int | None = None) -> None:
         where = f"line {line}" if block is None else f"line {line}, block {block}"
@@ -70,7 +85,17 @@ class Tampered(HoldfastError):
 
 
 def verify(lines: Iterable[str | bytes]) -> Verified:
-    """Check an export, line by line. Raises `Tampered`."""
+    """Verify the structure and hash chain of an exported event log.
+
+    Args:
+        lines: The lines of the export, such as an open file.
+
+    Returns:
+        A summary of the verified records.
+
+    Raises:
+        Tampered: The export is malformed, incomplete or altered.
+    """
     reader = _Reader(lines)
     head = reader.take("trail")
     if head.get("format") != FORMAT:
@@ -90,7 +115,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         if before is None:
             began_after = before = _hash(reader, block, "before")
         if block.get("before") != before:
-            raise reader.bad("it does not follow the block before it")
+            raise reader.bad("the block does not follow the previous block's hash")
         count = _integer(reader, block, "count")
         packed = [_packed(reader, revision + offset) for offset in range(count)]
         revision += count
@@ -98,14 +123,14 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
             break
         before = _chained(before, reader.block, packed)
         if block.get("hash") != before:
-            raise reader.bad("its records do not have this hash")
+            raise reader.bad("the block's records do not match its hash")
         blocks += 1
     reader.block = None
     if head.get("head") != before or head.get("last_revision") != revision - 1:
-        raise reader.bad("it does not end where its first line says")
+        raise reader.bad("the export does not end at the hash and revision in its header")
     end = reader.take("end")
     if end.get("records") != revision - first:
-        raise reader.bad("the number of records is another one")
+        raise reader.bad("the number of records differs from the count in the end line")
     reader.nothing_else()
     return Verified(
         cluster=str(head.get("cluster")),
@@ -120,7 +145,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
 
 
 class _Reader:
-    """The lines of a file, one at a time, and where we are in it."""
+    """A reader of JSON lines that tracks the current line number and block."""
 
     def __init__(self, lines: Iterable[str | bytes]) -> None:
         self._lines: Iterator[str | bytes] = iter(lines)
@@ -134,11 +159,11 @@ class _Reader:
         try:
             found = json.loads(line, object_pairs_hook=_members)
         except _Twice as error:
-            raise self.bad(f"{error.args[0]!r} stands twice") from None
+            raise self.bad(f"the field {error.args[0]!r} appears twice") from None
         except (ValueError, RecursionError) as error:
-            raise self.bad("this is not JSON") from error
+            raise self.bad("the line is not JSON") from error
         if not isinstance(found, dict):
-            raise self.bad("this is not an object")
+            raise self.bad("the line is not an object")
         return found
 
     def take(self, kind: str) -> dict[str, Any]:
@@ -149,10 +174,10 @@ class _Reader:
 
     def nothing_else(self) -> None:
         if self._line() is not None:
-            raise self.bad("there is something after the end")
+            raise self.bad("the file has extra data after the end line")
 
     def _line(self) -> str | bytes | None:
-        """The next one that is not blank: an editor may add some, and no record is in them."""
+        """Return the next non-blank line, or None at the end of the file."""
         for read in self._lines:
             self._number += 1
             line = _unmarked(read) if self._number == 1 else read
@@ -166,7 +191,7 @@ class _Reader:
 
 
 class _Twice(ValueError):
-    """A member of an object has two values: readers differ in which one they show."""
+    """A JSON object repeats a field, so different parsers could show different values."""
 
 
 def _members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -178,19 +203,19 @@ def _members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _unmarked(line: str | bytes) -> str | bytes:
-    """Without the byte-order mark that an editor puts in front of a file."""
+    """Remove a leading byte-order mark from a line."""
     if isinstance(line, str):
         return line.removeprefix("\ufeff")
     return line.removeprefix(codecs.BOM_UTF8)
 
 
 def _packed(reader: _Reader, revision: int) -> list[Any]:
-    """The hashed members of the next line, which must be this record."""
+    """Read the next record, check its revision, and return the values that are hashed."""
     record = reader.next()
     if record.get("revision") != revision:
         raise reader.bad(f"record {revision} was expected")
     if unknown := record.keys() - {"revision", *MEMBERS}:
-        raise reader.bad(f"{min(unknown)!r} is in no record, and no hash covers it")
+        raise reader.bad(f"{min(unknown)!r} is not a record field, and no hash covers it")
     members = [record.get(name) for name in MEMBERS]
     while len(members) > MEMBERS_MIN and members[-1] is None:
         members.pop()
@@ -206,7 +231,7 @@ def _chained(before: str, first: int, records: list[list[Any]]) -> str:
 def _integer(reader: _Reader, line: dict[str, Any], name: str) -> int:
     value = line.get(name)
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**53:
-        raise reader.bad(f"{name} is not a number of records")
+        raise reader.bad(f"{name} is not a non-negative integer")
     return value
 
 
@@ -216,5 +241,5 @@ def _hash(reader: _Reader, line: dict[str, Any], name: str) -> str:
         if isinstance(value, str) and len(bytes.fromhex(value)) == 32:
             return value
     except ValueError:
-        pass  # said below, with what is not even text
+        pass  # reported below
     raise reader.bad(f"{name} is not a hash")

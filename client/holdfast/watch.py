@@ -1,14 +1,8 @@
-"""Follows events without gaps: `async for event in client.watch("payments/")`.
+"""Watches, which deliver lock events in log order, once each and without gaps.
 
-Rules:
-* Events come in the order of the log, each once. If a node fails, the watch continues at the next one after the last revision
-  that it received; all nodes have the same revisions.
-* If the cluster has already dropped the next events, the watch raises `NoLongerKept`, or returns a `Restarted` if that was asked
-  for. `Restarted` comes after the new stream has begun, so a state that is read after it is complete.
-* Nothing is missed from the moment at which the block is entered. The buffer for a slow reader is limited; if it is too slow, the
-  node ends the watch, which then resumes where it was.
-* Events come on the stream of the client if there is one, and otherwise as server-sent events. Both give the same events.
-It does not know locks: an event is a record.
+* If a node fails, or drops a slow reader, the watch resumes after its last revision. All nodes have the same revisions.
+* If the next events are no longer retained, the watch raises `NoLongerKept`, or yields `Restarted` on request. `Restarted`
+  follows the start of the new feed, so state that is read afterwards misses nothing.
 """
 
 from __future__ import annotations
@@ -41,15 +35,15 @@ if TYPE_CHECKING:
 Event: TypeAlias = Record | Restarted
 
 QUIET_SECONDS_MAX: Final = 25.0
-"""A node gives a sign of life every 10 s: after two that did not come the connection is dead."""
+"""The silence after which a feed counts as dead: two missed heartbeats of 10 s, and a margin."""
 
 
 class NoEvents(Unsuitable, Refused):
-    """Unsuitable like every other call that a store lacks; and `Refused`, as programs for 0.1.0 expect."""
+    """The store has no event log. The error is also a `Refused`, for compatibility with version 0.1.0."""
 
 
 class Source:
-    """How a watch reaches the cluster: what it needs of its client."""
+    """The transport, endpoints and retry state that a watch or an export uses to reach the event log."""
 
     def __init__(
         self,
@@ -61,11 +55,14 @@ class Source:
         *,
         has_answered: bool = False,
     ) -> None:
-        """`endpoints`: its own, because a watch may use another node than the locks. `has_answered`: whether any node ever did.
-        If none ever did and none is reachable, the watch raises at once."""
+        """Wrap a transport, or raise `NoEvents` if it has no event log.
+
+        `endpoints` is a separate list, because a watch may use another node than the locks. If no node has ever responded
+        and none is reachable, the watch fails at once.
+        """
         if not isinstance(transport, EventTransport):
             raise NoEvents(
-                "this store keeps no events: a cluster and memory:// do (require='calls=all' refuses such a store when connecting)",
+                "this store keeps no events; use a cluster or memory:// (require='calls=all' checks this when connecting)",
                 code="not_found",
             )
         self.transport: EventTransport = transport
@@ -73,12 +70,12 @@ class Source:
         self.clock = clock
         self.patience = patience
         self.has_answered: bool = has_answered
-        self._hopeless = 0  # attempts in a row after which the endpoint was not worth another one
+        self._hopeless = 0  # consecutive failures that a retry would not fix
         self._draw = draw
         self._policy = retry.Policy()
 
     def failed(self, error: NotSent | NoAnswer) -> Unreachable:
-        """What to tell of an attempt that failed, should it have been the last one."""
+        """Record a failed attempt and return the error to raise if no retry follows."""
         if isinstance(error, NoAnswer):
             self._hopeless = 0
             return Unreachable(str(error))
@@ -86,7 +83,7 @@ class Source:
         return unreachable(error)
 
     async def pause(self, failure: Failure, attempts: int, give_up_at: float) -> bool:
-        """Wait before the next attempt. False: it is time to give up."""
+        """Back off before the next attempt; return False if it is time to give up."""
         if self._hopeless >= len(self.endpoints) and not self.has_answered:
             return False
         now = self.clock.now()
@@ -105,7 +102,11 @@ class Source:
 
 
 class Watch:
-    """Made by `AsyncClient.watch`. For one task at a time."""
+    """An asynchronous iterator of lock events, created by `AsyncClient.watch`. Only one task may read at a time.
+
+    Iteration raises `NoLongerKept` if unread events were dropped, `Refused` for other refusals, and `Unreachable` if no
+    node responds within the client's `timeout`. Iterating again after `Unreachable` or a cancellation loses no events.
+    """
 
     def __init__(
         self, source: Source, prefix: str, *, after: int | None = None, restart: bool = False
@@ -118,16 +119,21 @@ class Watch:
         self._ready: deque[Event] = deque()
         self._feed: Feed | None = None
         self._has_begun = self._is_closed = self._is_restarting = False
-        self._failures = 0  # feeds and attempts in a row that brought nothing
+        self._failures = 0  # consecutive failed feeds and connection attempts
 
     @property
     def revision(self) -> int | None:
-        """Everything up to it has been handed out (or did not concern the prefix): pass it as `after` to continue later,
-        elsewhere. None: it has not begun."""
+        """The revision up to which all events were delivered, or None before the start. Pass it as `after` to resume."""
         return self._yielded if self._ready else self._received
 
     async def begin(self) -> None:
-        """Return when the watch has begun. Raises as iterating does."""
+        """Start the watch and wait until a node has confirmed it.
+
+        Raises:
+            NoLongerKept: The requested events were dropped.
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
         while not self._has_begun:
             await self._fill()
 
@@ -135,9 +141,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
-        """The next event, however long that takes. Raises `NoLongerKept`; `Unreachable` if no node could be reached for the
-        client's `timeout` (iterate on: nothing is lost by that); `LimitReached`, `BadRequest` and the other refusals. Being
-        cancelled loses no event."""
+        """Wait for the next event, without a time limit."""
         while not self._ready:
             if self._is_closed:
                 raise StopAsyncIteration
@@ -159,12 +163,12 @@ class Watch:
         self.close()
 
     def close(self) -> None:
-        """End it, here and at the node. The iteration returns the events that have arrived, and then ends."""
+        """Stop the watch. Iteration yields the events already received, and then ends."""
         self._is_closed = True
         self._drop()
 
     async def _fill(self) -> None:
-        """Take what has come, connecting first if there is no feed."""
+        """Read the next events into the buffer, or connect if there is no feed."""
         feed = self._feed
         if feed is None:
             await self._connect()
@@ -178,7 +182,7 @@ class Watch:
         else:
             self._failures = 0
             received = self._received or 0
-            # A node would have to break its promise for one of these to be old; handing it out twice would break ours.
+            # Drop duplicates, even though a correct node sends none.
             self._ready += [each for each in records if each.revision > received]
             self._received = max(received, feed.revision)
 
@@ -198,7 +202,7 @@ class Watch:
                 raise problem
 
     async def _attempt(self, endpoint: str) -> HoldfastError | None:
-        """Begin a feed, or say why not here; raises what would be the same everywhere."""
+        """Open a feed at one endpoint; return an error that allows failover, and raise one that does not."""
         try:
             feed = await self._source.transport.open_feed(
                 endpoint, self._prefix, self._received, seconds=ATTEMPT_SECONDS
@@ -208,8 +212,8 @@ class Watch:
         except NoLongerKept as error:
             self._lost(error.detail, error.first_revision)
         except Refused as error:
-            if self._has_begun and isinstance(error, BadRequest):  # it was restored from a backup
-                self._lost("the numbers of this cluster begin anew", 0)
+            if self._has_begun and isinstance(error, BadRequest):  # restored from a backup
+                self._lost("the cluster's revisions restarted, as after a restore", 0)
             elif error.status >= 429:
                 return error
             else:
@@ -228,7 +232,7 @@ class Watch:
             self._ready.append(Restarted(feed.revision))
 
     def _failed(self) -> None:
-        """The feed has ended, and the cause is its node."""
+        """Close the broken feed and switch to the next endpoint."""
         self._drop()
         self._source.endpoints.failed(self._source.endpoints.current)
         self._failures += 1
@@ -237,7 +241,7 @@ class Watch:
         self._drop()
         if not self._restart:
             raise NoLongerKept(
-                f"events were dropped that this watch has not had: {detail}",
+                f"events were dropped before this watch received them: {detail}",
                 detail=detail,
                 first_revision=first_revision,
             )

@@ -1,7 +1,6 @@
-"""Constants that the client and the coordinator share: paths, media types, error codes, limits of a request.
+"""Constants shared by client and server: paths, media types, error codes and request limits.
 
-Rule: constants only. This module imports nothing but the standard library, so both the base install (the client) and the server
-can depend on it.
+This module imports only the standard library, so every package may depend on it.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import Final, Literal
 
 API_PREFIX: Final = "/v1"
 HEALTH_PATH: Final = "/healthz"
-"""Responds to every caller, and does nothing."""
+"""The path of the liveness check, which needs no credential and has no side effects."""
 MEDIA_JSON: Final = "application/json"
 MEDIA_MSGPACK: Final = "application/msgpack"
 MEDIA_PROBLEM: Final = "application/problem+json"
@@ -30,7 +29,7 @@ DIGEST_BYTES_MAX: Final = 128
 REASON_BYTES_MAX: Final = 512
 OPERATOR_BYTES_MAX: Final = 256
 LIMIT_MAX: Final = 1_000_000
-"""Permits of one semaphore."""
+"""The maximum number of permits of a semaphore."""
 DELAY_MS_MAX: Final = 3_600_000
 RETAIN_MS_MIN: Final = 1_000
 RETAIN_MS_MAX: Final = 30 * 24 * 3600 * 1000
@@ -53,41 +52,35 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 
 
 class Code(StrEnum):
-    """The machine-readable `code` of an answer that is not a success. What a caller should do stands beside each."""
+    """The machine-readable `code` of an error response."""
 
-    BAD_REQUEST = "bad_request"  # 400: mend the field that the answer names
+    BAD_REQUEST = "bad_request"  # 400: correct the field that the response names
     UNAUTHENTICATED = "unauthenticated"  # 401: present a credential
-    FORBIDDEN = "forbidden"  # 403: ask for the right
+    FORBIDDEN = "forbidden"  # 403: get the missing permission
     NOT_FOUND = "not_found"  # 404: no such path
     NO_SUCH_SESSION = "no_such_session"  # 404: open a session
     METHOD_NOT_ALLOWED = "method_not_allowed"  # 405
-    HELD = "held"  # 409: another holder works on it; leave it or wait
-    WAIT_TIMEOUT = (
-        "wait_timeout"  # 409: the wait ended without a grant; ask again under a new request id
-    )
+    HELD = "held"  # 409: the lock has another holder; skip the work or wait
+    WAIT_TIMEOUT = "wait_timeout"  # 409: retry under a new request id
     NOT_HELD = "not_held"  # 409: the hold has ended; `ended` says how
-    DEADLOCK = (
-        "deadlock"  # 409: waiting would close a circle; `cycle` shows it: release something first
+    DEADLOCK = "deadlock"  # 409: `cycle` shows the wait cycle; release a lock first
+    CLOSED = "closed"  # 409: the key is delayed after an unclean end; `closed` says for how long
+    IN_DOUBT = (
+        "in_doubt"  # 409: the last hold ended uncleanly; check its work, then resolve the key
     )
-    CLOSED = "closed"  # 409: nobody holds it, and it stays closed for a while after an unclean end; `closed` says how long
-    IN_DOUBT = "in_doubt"  # 409: its last hold ended uncleanly; look, then resolve it
     ALREADY_DONE = "already_done"  # 409: the work was completed; `closed.result` is its result
     PAYLOAD_MISMATCH = "payload_mismatch"  # 409: the key was used with another digest; do not retry
-    NO_LONGER_KEPT = (
-        "no_longer_kept"  # 410: events before the oldest that is kept were asked for; read anew
-    )
+    NO_LONGER_KEPT = "no_longer_kept"  # 410: the events were compacted; read the state again
     CONFLICT = "conflict"  # 409: the same id was used with another body
     SESSION_EXPIRED = "session_expired"  # 410: everything the session held has ended
     TOO_LARGE = "too_large"  # 413: send less
     UNSUPPORTED_MEDIA_TYPE = "unsupported_media_type"  # 415: JSON or msgpack
     UPGRADE_REQUIRED = "upgrade_required"  # 426: this path speaks WebSocket
-    LIMIT_REACHED = "limit_reached"  # 429: a named limit; later
+    LIMIT_REACHED = "limit_reached"  # 429: `limit` names the limit; retry later
     INTERNAL = "internal"  # 500: a fault of the server, which has logged it; may have taken effect
     NO_LEADER = "no_leader"  # 503: took no effect; try again, or another node
     OVERLOADED = "overloaded"  # 503: took no effect; try again after `retry_after_ms`
-    UNKNOWN_OUTCOME = (
-        "unknown_outcome"  # 504: may have taken effect; ask again with the same request id
-    )
+    UNKNOWN_OUTCOME = "unknown_outcome"  # 504: may have taken effect; retry with the same id
 
 
 HTTP_STATUS: Final[dict[Code, int]] = {

@@ -1,4 +1,8 @@
-"""Outcomes of one attempt other than a response. `http.py` and `streams.py` share them."""
+"""The typed interface through which the client reaches a cluster, a store or the test cluster.
+
+A transport never retries. One attempt returns a `Response`, or raises `NotSent` or `NoResponse`; `requester.py` decides
+what happens next. HTTP methods, paths and status codes are not part of this interface.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,15 @@ if TYPE_CHECKING:
 
 @value
 class Answer:
+    """The response of a node or store to one request.
+
+    Attributes:
+        body: The fields of the result, or of the error.
+        sent_at: The time on the client's clock just before the request was sent.
+        endpoint: The address that responded.
+        code: The error code (`wire.Code`), or None on success.
+    """
+
     body: Mapping[str, Any]
     sent_at: float
     endpoint: str
@@ -23,10 +36,12 @@ class Answer:
 
 
 class NotSent(Exception):
-    """No connection came about: the request took no effect.
+    """The request never reached a node, so it had no effect.
 
-    `is_lasting`: a retry in a moment will not help. `may_come`: no node responds, and a cluster that starts would change that.
-    `remedy`: what a person can do.
+    Attributes:
+        is_lasting: Whether an immediate retry would fail in the same way.
+        may_come: Whether the cause could be a cluster that is still starting.
+        remedy: Advice for the user, or an empty string.
     """
 
     def __init__(
@@ -44,97 +59,107 @@ class NotSent(Exception):
 
 
 class NoAnswer(Exception):
-    """The request may have taken effect, and there is no usable response."""
+    """No usable response arrived, so the request may or may not have taken effect."""
 
 
 class Silence(NoAnswer):
-    """No answer in the time of this attempt. Where the request waits for a lock, that is what waiting looks like."""
+    """An attempt timed out without a response, which is normal for an acquire that waits in a queue."""
 
 
 @value
 class Unanswered:
-    """The outcome of an attempt without a response, as a value."""
+    """An attempt that got no response: its endpoint and its error."""
 
     endpoint: str
     error: NotSent | NoAnswer
 
 
 class Transport(Protocol):
-    """The port: one attempt at one endpoint."""
+    """The interface for sending one typed request to one endpoint."""
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        """The node's answer within `seconds`; raises `NotSent` or `NoAnswer`."""
-        ...
+        """Send a request once and return its response within `seconds`, or raise `NotSent` or `NoResponse`."""
 
     async def aclose(self) -> None:
-        """Close every connection."""
-        ...
+        """Close all connections of the transport."""
 
 
 @runtime_checkable
 class Telling(Protocol):
-    """A transport on which the cluster can push messages: that of a stream. Without it a client learns of a loss when it
-    renews."""
+    """A transport on which the cluster pushes session expiries and forced releases.
+
+    Without pushes, a client learns of a lost lock at its next renewal.
+    """
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        """Call `told` when `session` ends (None), and when an operator ends some of its holds (their tokens). Calls may be
-        repeated, and may be missing. No tokens: another node is asked from now on, and tells nothing of a session before it has
-        been asked about it."""
-        ...
+        """Register a callback for pushed notifications about a session.
+
+        The callback gets None when the session ends, and tokens when an operator force-releases holds. An empty tuple means
+        that the client has switched to a node that pushes nothing until it sees a request of the session. Notifications may
+        be duplicated or lost.
+        """
 
     def tell_no_more(self, session: str) -> None:
-        """The caller does not wait for it."""
-        ...
+        """Remove the push callback of a session."""
 
 
 @runtime_checkable
 class Steering(Protocol):
-    """A transport that learns which endpoint is the best one: that of a stream."""
+    """A transport that learns the leader's address and can redirect the client there."""
 
     def steer(self, endpoints: Endpoints) -> None:
-        """From now on it may `prefer` one of these."""
-        ...
+        """Let the transport switch the current endpoint of `endpoints` to the leader."""
 
 
 class Stream(Protocol):
-    """One stream that has begun."""
+    """A response of unknown length that is read in chunks."""
 
     async def read(self, seconds: float) -> bytes:
-        """The next piece; empty at the end. Raises `NoAnswer`: it broke, or nothing came for `seconds`. A cancelled read loses
-        nothing."""
-        ...
+        """Return the next chunk, or empty bytes at the end of the response.
+
+        Raises `NoResponse` if the connection breaks or stays idle for `seconds`. A cancelled read loses no data.
+        """
 
     def close(self) -> None:
-        """End the connection."""
-        ...
+        """Stop reading the response and free its connection."""
 
 
 class Feed(Protocol):
-    """The events that one node sends to a watch. For one task at a time."""
+    """The events that one node delivers to one watch. Only one task may read at a time."""
 
     revision: int
-    """Everything up to it has been read, or did not concern the prefix; at first, where the feed begins."""
+    """The revision up to which all matching events have been read."""
 
     async def read(self, seconds: float) -> list[Record]:
-        """What comes next; perhaps nothing but a later `revision`. Raises `NoAnswer`: it is over, or nothing was said for
-        `seconds`; `Refused`: it is over, and the node says why. A cancelled read loses nothing."""
-        ...
+        """Return the next batch of events, which is empty if only `revision` advanced.
+
+        Raises `NoResponse` if the feed breaks or stays idle for `seconds`, and `Refused` if the node ends it with an error.
+        A cancelled read loses no events.
+        """
 
     def close(self) -> None:
-        """End it, at the node too."""
-        ...
+        """Stop the event feed, locally and on the node."""
 
 
 @runtime_checkable
 class EventTransport(Transport, Protocol):
+    """A transport with access to an event log: a cluster or the memory store.
+
+    Its methods raise `NotSent` or `NoResponse` if they do not succeed within `seconds`, and `Refused` for an error
+    response.
+    """
+
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed: ...
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream: ...
+    ) -> Feed:
+        """Open a feed of the events under `prefix` after a revision, or from now on if `after` is None."""
+
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        """Start downloading the event log after a revision, as JSON Lines."""
 
 
 class LateTransport:
-    """A transport that is opened when it is first used."""
+    """A wrapper that creates the real transport on first use."""
 
     def __init__(self, make: Callable[[], Transport]) -> None:
         self._make = make
@@ -142,14 +167,17 @@ class LateTransport:
         self._endpoints: Endpoints | None = None
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+        """Send one request through the real transport, creating it if necessary."""
         return await self._transport().attempt(endpoint, request, seconds=seconds)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> Feed:
+        """Open an event feed on the real transport."""
         return await self._events().open_feed(endpoint, prefix, after, seconds=seconds)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        """Start an event log export on the real transport."""
         return await self._events().open_export(endpoint, after, seconds=seconds)
 
     def _events(self) -> EventTransport:
@@ -159,6 +187,7 @@ class LateTransport:
         return made
 
     def steer(self, endpoints: Endpoints) -> None:
+        """Store the endpoint list to pass to the real transport when it is created."""
         self._endpoints = endpoints
 
     def _transport(self) -> Transport:
@@ -170,15 +199,18 @@ class LateTransport:
         return self._made
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
+        """Register a session's push callback, if the real transport supports pushes."""
         made: object = self._made
         if isinstance(made, Telling):
             made.tell(session, told)
 
     def tell_no_more(self, session: str) -> None:
+        """Remove a session's push callback from the real transport."""
         made: object = self._made
         if isinstance(made, Telling):
             made.tell_no_more(session)
 
     async def aclose(self) -> None:
+        """Close the real transport if it was created."""
         if self._made is not None:
             await self._made.aclose()

@@ -1,7 +1,6 @@
-"""Explains why an endpoint cannot be reached, what to do about it, and whether a retry in a moment may help.
+"""Translation of aiohttp, socket and TLS connection errors into `NotSent` errors with a cause and a remedy.
 
-Rule: only for attempts that certainly took no effect. It knows the errors of aiohttp, of the system and of TLS, and makes no
-requests.
+Use it only for attempts that certainly had no effect.
 """
 
 from __future__ import annotations
@@ -27,26 +26,26 @@ _NO_SUCH_NAME: Final = {
 }
 
 _NO_TLS: Final = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
-"""What OpenSSL says of an answer that is not TLS; the second since its version 3.2."""
+"""OpenSSL's error reasons for a peer that does not speak TLS; the second appears from version 3.2."""
 
 UNREACHED: Final = (
     aiohttp.ClientConnectorError,
     aiohttp.ConnectionTimeoutError,
     aiohttp.InvalidURL,
 )
-"""Errors of aiohttp that come before anything of a request has left."""
+"""The aiohttp errors that occur before any byte of a request is sent."""
 
 
 def not_sent(endpoint: str, error: Exception) -> NotSent:
-    """For one of `UNREACHED`."""
+    """Convert an aiohttp connection error to a `NotSent` that says whether a retry may help."""
     if isinstance(error, aiohttp.InvalidURL):
-        return NotSent(f"{endpoint} is not an address", is_lasting=True)
+        return NotSent(f"{endpoint} is not an address; use http://host:port", is_lasting=True)
     told = f"{endpoint} cannot be reached: {reason_of(error)}"
     cause = getattr(error, "os_error", None)
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return NotSent(told, is_lasting=True)
     if isinstance(cause, ssl.SSLError) and cause.reason in _NO_TLS:
-        plain = f"It speaks plain HTTP: write http://{endpoint.partition('://')[2]}"
+        plain = f"The node speaks plain HTTP: write http://{endpoint.partition('://')[2]}"
         return NotSent(told, is_lasting=True, remedy=plain)
     if isinstance(cause, socket.gaierror):
         return NotSent(told, is_lasting=cause.errno in _NO_SUCH_NAME, may_come=True)
@@ -56,47 +55,47 @@ def not_sent(endpoint: str, error: Exception) -> NotSent:
 
 
 def not_taken(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:
-    """For a node that has answered a request without an effect by ending the connection, or with something that is no HTTP."""
+    """Build the `NotSent` for a health probe that was disconnected or got a reply that is not HTTP."""
     if not isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
         return NotSent(f"{endpoint}: {type(error).__name__}: {error}")
     return NotSent(
-        f"{endpoint} ends each connection right after the TLS handshake, as a node does that does not accept the client's "
+        f"{endpoint} closed the connection after the TLS handshake, probably because it does not accept the client's "
         f"certificate: {_shown_to(tls)}",
         is_lasting=True,
     )
 
 
 def _shown_to(tls: ssl.SSLContext | None) -> str:
-    """Which certificate that is, for a person."""
+    """Describe the client's TLS certificate for an error message about its rejection."""
     files = None if tls is None else credentials.files_of(tls)
     if tls is None or (files is not None and files.certificate_file is None):
-        return "none is shown; give `certificate_file` to `holdfast.tls_context`"
+        return "no certificate was presented; pass `certificate_file` to `holdfast.tls_context`"
     if files is None or files.certificate_file is None:
-        return "look at its dates, and at who has signed it"
+        return "check the certificate's validity period and issuer"
     path = files.certificate_file
     try:
         until = datetime.fromtimestamp(not_after_ms(Path(path)) / 1000, UTC)
     except (OSError, ValueError) as error:
         return f"{path!r} can no longer be read ({error})"
-    return f"{path!r}, which is good until {until:%Y-%m-%d %H:%M} UTC; is it signed by whom the nodes trust?"
+    return f"{path!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"
 
 
 def reason_of(error: Exception) -> str:
-    """Why there is no connection, in the words of the operating system; aiohttp's repeat the address twice."""
+    """Return the operating system's description of a connection failure, which is shorter than aiohttp's."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return f"its certificate is not accepted: {error.certificate_error}"
     cause = getattr(error, "os_error", None)
     if isinstance(cause, ssl.SSLError):
-        return f"no TLS with it: {(cause.reason or str(cause)).replace('_', ' ').lower()}"
+        return f"TLS handshake failed: {(cause.reason or str(cause)).replace('_', ' ').lower()}"
     if not isinstance(cause, OSError):
-        return str(error) or "no connection in time"
+        return str(error) or "the connection timed out"
     if cause.errno is not None and cause.errno > 0:
         return os.strerror(cause.errno)
-    return cause.strerror or str(cause)  # a name that cannot be resolved has numbers of its own
+    return cause.strerror or str(cause)  # resolver errors have their own error numbers
 
 
 def remedy(endpoint: str) -> str:
-    """What to do if nothing listens there; empty if that is not known."""
+    """Return advice on starting a cluster if the endpoint is a loopback address, or else an empty string."""
     host = urlsplit(endpoint).hostname or ""
     try:
         is_here = host == "localhost" or ipaddress.ip_address(host).is_loopback

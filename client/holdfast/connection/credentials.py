@@ -1,11 +1,7 @@
-"""The credentials of a client, and how it verifies the cluster.
+"""Client credentials: bearer tokens and TLS contexts.
 
-    tls = holdfast.tls_context(ca_file="ca.pem", certificate_file="worker.pem", key_file="worker.key")
-    async with holdfast.connect("https://n1.example:7601,https://n2.example:7601", tls=tls) as hf: ...
-
-Rule: a node is always verified by its host name; this cannot be turned off here. No repr shows a credential. The files are read
-once. A program that runs for longer than its certificate is valid calls `tls.load_cert_chain(...)` again, and new connections use
-the new one. This module knows neither aiohttp nor the command line.
+A node's host name is always verified, and no repr shows a credential. Files are read once. A program that outlives its
+certificate calls `tls.load_cert_chain(...)` again; new connections then use the new certificate.
 """
 
 from __future__ import annotations
@@ -32,11 +28,11 @@ ENV_CERTIFICATE_FILE: Final = "HOLDFAST_CERTIFICATE_FILE"
 ENV_KEY_FILE: Final = "HOLDFAST_KEY_FILE"
 
 BEARER_BYTES_MAX: Final = 4096
-"""The size of a file with a token, in any encoding. A longer file contains something else."""
+"""The maximum size of a bearer token file, in any text encoding."""
 
 
 class ConnectKeywords(TypedDict):
-    """Those of `connect` and `connect_sync` that a `Credentials` gives."""
+    """The credential keyword arguments of `connect` and `connect_sync`."""
 
     token: str | None
     tls: ssl.SSLContext | None
@@ -44,26 +40,32 @@ class ConnectKeywords(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Use: `holdfast.connect(endpoints, **credentials.keywords)`."""
+    """A bearer token and a TLS context, for `holdfast.connect(endpoints, **credentials.keywords)`.
+
+    Attributes:
+        token: The bearer token, or None.
+        tls: The TLS context, or None for the system defaults.
+    """
 
     token: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
 
     @property
     def keywords(self) -> ConnectKeywords:
+        """The credentials as keyword arguments for `connect` and `connect_sync`."""
         return {"token": self.token, "tls": self.tls}
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """What a context was made of: the arguments of `tls_context`."""
+    """The paths of the PEM files from which a TLS context was built."""
 
     ca_file: str | None
     certificate_file: str | None
     key_file: str | None
 
     def context(self) -> ssl.SSLContext:
-        """The same again, from the present content of the files."""
+        """Build a new TLS context from the current contents of the files."""
         return tls_context(
             ca_file=self.ca_file,
             certificate_file=self.certificate_file,
@@ -75,7 +77,7 @@ _made_of: Final[weakref.WeakKeyDictionary[ssl.SSLContext, TlsFiles]] = weakref.W
 
 
 def files_of(context: ssl.SSLContext) -> TlsFiles | None:
-    """None: it was not made by `tls_context`."""
+    """Return the files behind a TLS context, or None if `tls_context` did not build it."""
     return _made_of.get(context)
 
 
@@ -85,18 +87,28 @@ def tls_context(
     certificate_file: str | Path | None = None,
     key_file: str | Path | None = None,
 ) -> ssl.SSLContext:
-    """TLS settings for `https://` endpoints: `connect(..., tls=tls_context(ca_file="ca.pem"))`. PEM files. `ca_file`: the only CA
-    that is trusted for the nodes' certificates; None: the CAs that this machine trusts. `certificate_file` (with its chain, if
-    there is one) and `key_file` (None: in the same file) are shown to the nodes. Raises `ValueError` that names the file."""
+    """Build a TLS context for `https://` endpoints from PEM files.
+
+    Args:
+        ca_file: The only authorities trusted to sign node certificates. None uses the system's trust store.
+        certificate_file: The client certificate to present to the nodes, with its chain.
+        key_file: The certificate's private key. None reads it from `certificate_file`.
+
+    Returns:
+        A context for the `tls` argument of `connect`.
+
+    Raises:
+        ValueError: A file is unreadable or invalid. The message names it.
+    """
     if key_file is not None and certificate_file is None:
-        raise ValueError("a key file is of no use without a certificate file")
+        raise ValueError("a TLS key file was given without a certificate file; pass both")
     trusted = None if ca_file is None else small_files.path_of(str(ca_file))
     try:
         authorities = None if trusted is None else pem_files.blocks(trusted)
         context = ssl.create_default_context(cadata=authorities)
     except (OSError, ValueError) as error:
         why = error.detail if isinstance(error, PemError) else reason_of(error)
-        raise ValueError(f"{str(trusted)!r} is no file of CA certificates: {why}") from None
+        raise ValueError(f"{str(trusted)!r} is not a valid CA certificate file: {why}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if certificate_file is not None:
         certificate = small_files.path_of(str(certificate_file))
@@ -121,7 +133,7 @@ def credentials_of(
     certificate_file: str | Path | None = None,
     key_file: str | Path | None = None,
 ) -> Credentials:
-    """From files; what is None is not shown. Raises `ValueError`."""
+    """Load credentials from a token and files, all optional; raise `ValueError` if one is invalid."""
     try:
         token, named = one_of(token, None if token_file is None else str(token_file))
     except ValueError:
@@ -138,8 +150,20 @@ def credentials_of(
 
 
 def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
-    """What `HOLDFAST_BEARER` or `HOLDFAST_BEARER_FILE`, `HOLDFAST_CA_FILE`, `HOLDFAST_CERTIFICATE_FILE` and `HOLDFAST_KEY_FILE`
-    name in `environ` (such as `os.environ`). Raises `ValueError`."""
+    """Load credentials from environment variables.
+
+    The variables are `HOLDFAST_BEARER` or `HOLDFAST_BEARER_FILE`, `HOLDFAST_CA_FILE`, `HOLDFAST_CERTIFICATE_FILE` and
+    `HOLDFAST_KEY_FILE`.
+
+    Args:
+        environ: The variables, usually `os.environ`.
+
+    Returns:
+        The credentials, with None for each part that is not configured.
+
+    Raises:
+        ValueError: The token or a file is invalid, or both token variables are set.
+    """
     return credentials_of(
         token=environ.get(ENV_BEARER),
         token_file=variable(environ, ENV_BEARER_FILE),
@@ -150,7 +174,10 @@ def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
 
 
 def bearer_token(data: bytes) -> str:
-    """The token in a saved text, without line end, spaces and byte-order mark. Raises `ValueError`, without the token."""
+    """Extract a bearer token from file contents, ignoring surrounding whitespace and a byte-order mark.
+
+    The `ValueError` for an invalid token never contains the token.
+    """
     try:
         return _checked(small_files.secret_value(data).decode("utf-8", "surrogateescape"))
     except NotText as error:
@@ -165,7 +192,7 @@ def _read_token(path: Path) -> str:
 
 
 def _checked(token: str) -> str:
-    """Refuses a token that no node would accept, without showing it."""
+    """Return the trimmed bearer token, or raise a `ValueError` that does not reveal it."""
     token = spelling.trimmed(token)
     if (why_not := why_no_bearer(token)) is not None:
         raise ValueError(f"the bearer token {why_not}")

@@ -1,8 +1,6 @@
-"""One HTTP exchange with one endpoint, and the choice of the next endpoint.
+"""The HTTP transport and the list of cluster endpoints.
 
-Rule: this module never retries. It reports the outcome of ONE attempt: an `Answer` (the node has responded), `NotSent` (no
-connection, so the request took no effect), or `NoAnswer` (it may have taken effect). `requester.py` decides what follows from it.
-This module knows aiohttp and the encodings. It does not know locks and sessions.
+This module maps typed requests to methods and paths, and status codes to responses. Retries are in `requester.py`.
 """
 
 from __future__ import annotations
@@ -40,15 +38,15 @@ if TYPE_CHECKING:
 Encoding = Literal["json", "msgpack"]
 
 CONNECT_SECONDS_MAX: Final = 2.0
-"""A machine that is switched off never answers a connection attempt; the next endpoint may be available."""
+"""The TCP connect timeout. A host that is down never responds, and another endpoint may be available."""
 ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Above the size of a page of a thousand locks with long keys, owners and queues."""
+"""The maximum response size, enough for a page of 1,000 locks with long keys, owners and queues."""
 KEEPALIVE_SECONDS: Final = 30.0
-"""Below the time after which common servers and proxies close an idle connection themselves."""
+"""How long idle connections stay open; shorter than the idle timeout of common servers and proxies."""
 
 
 class Lane(Enum):
-    """A separate pool of connections, so that a thousand waiting acquires never delay a renewal."""
+    """The connection pool for a kind of request. Separate pools keep waiting acquires from delaying renewals."""
 
     ACQUIRE = "acquire"
     CONTROL = "control"
@@ -57,7 +55,7 @@ class Lane(Enum):
 
 
 CONNECTIONS_MAX: Final = {Lane.ACQUIRE: 1000, Lane.CONTROL: 64, Lane.RENEW: 8, Lane.STREAM: 64}
-"""Per client. A waiting acquire occupies its connection; further acquires wait inside the client."""
+"""The size of each connection pool of a client. A waiting acquire occupies one connection."""
 
 
 _LANES: Final[dict[type[Request], Lane]] = {
@@ -70,49 +68,51 @@ _LANES: Final[dict[type[Request], Lane]] = {
 PROBLEM_BYTES_MAX: Final = 64 * 1024
 
 LEARNT_MAX: Final = 16
-"""More than a cluster has nodes."""
+"""The maximum number of addresses accepted from a node's member list."""
 
 
 class Endpoints:
-    """The addresses of the cluster and the one in use. A client stays with an endpoint until that fails it, or a better one is
-    known."""
+    """The addresses of the cluster's nodes, and the one currently in use.
+
+    A client keeps its endpoint until that fails or the leader's is known.
+    """
 
     def __init__(self, addresses: Sequence[str], draw: Callable[[], float]) -> None:
-        """`draw`: uniform in [0, 1); where each client begins, so that a fleet spreads."""
+        """Start at a random address to spread the load. `draw` returns a uniform number in [0, 1)."""
         self._given: Final = tuple(addresses)
         self.all: tuple[str, ...] = self._given
-        """Those that were given, and those of nodes that joined or moved since then."""
+        """The configured addresses, followed by those discovered from the cluster."""
         self.draw: Final = draw
         self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
-        """The endpoint to ask."""
+        """The endpoint that gets the next request."""
         self.on_overloaded: Callable[[], None] = lambda: None
-        """Called after leaving an endpoint that will accept requests again in a moment."""
+        """A callback that runs after the client switches away from an overloaded endpoint."""
 
     def __len__(self) -> int:
         return len(self.all)
 
     def after(self, endpoint: str) -> str:
-        """Switch to the next endpoint, without marking this one as failed."""
+        """Return the address that follows `endpoint` in round-robin order."""
         if endpoint not in self.all:
             return self.all[0]  # its node was removed
         return self.all[(self.all.index(endpoint) + 1) % len(self.all)]
 
     def failed(self, endpoint: str) -> None:
-        """Switch to the next endpoint, unless another call already has."""
+        """Fail over from `endpoint` to the next one, unless another request already has."""
         if endpoint == self.current:
             self.current = self.after(endpoint)
 
     def overloaded(self, endpoint: str) -> None:
-        """Switch for now: this endpoint is alive, but overloaded."""
+        """Switch away from an overloaded endpoint temporarily."""
         self.failed(endpoint)
         self.on_overloaded()
 
     def learn(self, told_by: str, addresses: Sequence[str]) -> None:
-        """The node at `told_by` reports the present addresses of all nodes.
+        """Update the discovered addresses from the member list that one node reported.
 
-        That node has the client's credential already. Its report is ignored if the client reaches it at another address than the
-        cluster has for it, through a proxy for example: the other addresses would not work either. An encrypted connection never
-        leads to a plain one.
+        That node already has the client's credential. Its list is ignored if the client reaches it at an address that is
+        not on the list, such as a proxy, because the listed addresses would not work. A TLS endpoint never adds plaintext
+        ones.
         """
         scheme = told_by.partition("://")[0]
         if told_by in addresses and told_by in self.all:
@@ -120,15 +120,15 @@ class Endpoints:
             self.all = tuple(dict.fromkeys([*self._given, *new[:LEARNT_MAX]]))
 
     def prefer(self, endpoint: str) -> None:
-        """Ask this one, until it fails."""
+        """Send requests to `endpoint` until it fails."""
         self.current = endpoint
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
-    """`"http://a:7601, b:7602"` or a sequence of such addresses -> base URLs without a trailing slash.
+    """Parse a comma-separated string or a sequence of addresses into base URLs without a trailing slash.
 
-    The address of a node's console (`http://a:7601/ui/`) is that of the node. Raises `ValueError` for nothing at all, for an
-    address with a scheme other than http or https, and for several that are not separated by commas.
+    A console URL (`http://a:7601/ui/`) stands for its node. Raises `ValueError` for an empty list, a scheme other than http
+    or https, or a separator other than a comma.
     """
     parts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
     found: list[str] = []
@@ -138,9 +138,11 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
         address = part if "://" in part else f"http://{part}"
         scheme, _, rest = address.partition("://")
         if scheme not in ("http", "https") or not rest:
-            raise ValueError(f"an endpoint is http://host:port or https://host:port, not {part!r}")
+            raise ValueError(
+                f"an endpoint must be http://host:port or https://host:port, not {part!r}"
+            )
         if ";" in part or len(part.split()) > 1:
-            raise ValueError(f"endpoints are separated by commas; this is not one: {part!r}")
+            raise ValueError(f"invalid endpoint {part!r}: endpoints must be separated by commas")
         host, _, path = rest.partition("/")
         if path.partition("#")[0].strip("/") == "ui":
             address = f"{scheme}://{host}"
@@ -152,7 +154,7 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
 
 
 class HttpTransport:
-    """The real transport. Make it, use it and close it on one event loop."""
+    """A transport that sends each request as one HTTP exchange. It belongs to one event loop."""
 
     def __init__(
         self,
@@ -171,12 +173,13 @@ class HttpTransport:
         self._greeted: set[str] = set()
         media = wire.MEDIA_JSON if encoding == "json" else wire.MEDIA_MSGPACK
         self.headers: dict[str, str] = {"Accept": media}
-        """Of every request, the credential included."""
+        """The headers sent with every request, including the credential."""
         self._content_type = {"Content-Type": media}
         if token is not None:
             self.headers["Authorization"] = f"Bearer {token}"
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+        """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
         session = self._session(_LANES.get(type(request), Lane.CONTROL))
         if endpoint not in self._greeted:
             await self._greet(session, endpoint, seconds)
@@ -206,10 +209,10 @@ class HttpTransport:
             raise _attempt_error(endpoint, error, seconds) from error
 
     async def _greet(self, session: aiohttp.ClientSession, endpoint: str, seconds: float) -> None:
-        """Make sure that a node accepts this client before sending anything that could have an effect. Raises `NotSent`.
+        """Check that a node accepts the client's certificate before sending a real request, or raise `NotSent`.
 
-        With TLS 1.3 a client has sent its request by the time the node has looked at the client's certificate. A node that does
-        not accept it ends the connection without a response, which would look like a request with an unknown outcome.
+        With TLS 1.3 the client sends its request before the node checks the certificate. A rejection closes the connection
+        without a response, which would look like an unknown outcome.
         """
         if endpoint.startswith("https:"):
             try:
@@ -221,7 +224,7 @@ class HttpTransport:
             except UNREACHED as error:
                 raise not_sent(endpoint, error) from error
             except TimeoutError as error:
-                raise NotSent(f"{endpoint} did not answer within {seconds:.3g} s") from error
+                raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
             except (aiohttp.ClientError, OSError, ValueError) as error:
                 raise not_taken(endpoint, error, self._tls) from error
         self._greeted.add(endpoint)
@@ -229,6 +232,7 @@ class HttpTransport:
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> Feed:
+        """Open an event feed that uses server-sent events."""
         headers = {"Accept": "text/event-stream"}
         if after is not None:
             headers["Last-Event-ID"] = str(after)
@@ -242,6 +246,7 @@ class HttpTransport:
         return feed
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        """Start downloading the event log after a revision."""
         path = f"/history/export?after={after}"
         return await self._open_download(endpoint, path, {"Accept": "*/*"}, seconds)
 
@@ -263,10 +268,11 @@ class HttpTransport:
         raise refusal(response_from_http(reply.status, body, self._clock.now(), endpoint))
 
     def stream_session(self) -> aiohttp.ClientSession:
-        """The pool from which long-lived connections are made."""
+        """Return the aiohttp session for long-lived connections."""
         return self._session(Lane.STREAM)
 
     async def aclose(self) -> None:
+        """Close all connection pools and reject further requests."""
         self._is_closed = True
         for session in self._sessions.values():
             await session.close()
@@ -293,26 +299,31 @@ class HttpTransport:
 
 
 class HttpStream:
+    """The body of an HTTP response, read in chunks."""
+
     def __init__(self, response: aiohttp.ClientResponse, clock: Clock) -> None:
         self._response = response
         self._clock = clock
 
     async def read(self, seconds: float) -> bytes:
+        """Return the next chunk of the body; raise `NoResponse` on a timeout or a broken connection."""
         try:
             async with self._clock.timeout(seconds):
                 return await self._response.content.readany()
         except TimeoutError as error:
-            raise NoAnswer(f"nothing came for {seconds:.3g} s") from error
+            raise NoAnswer(f"the node sent no data for {seconds:.3g} s") from error
         except (aiohttp.ClientError, OSError) as error:
             raise NoAnswer(f"the stream broke: {type(error).__name__}: {error}") from error
 
     def close(self) -> None:
+        """Close the connection of the HTTP response."""
         self._response.close()
 
 
 def response_from_http(
     status: int, body: Mapping[str, Any], sent_at: float, endpoint: str
 ) -> Answer:
+    """Convert an HTTP status and body to a `Response`. An error keeps its status for `Refused.status`."""
     if status < 300:
         return Answer(body, sent_at, endpoint)
     code = str(body.get("code", f"http_{status}"))
@@ -323,12 +334,12 @@ def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent |
     if isinstance(error, UNREACHED):
         return not_sent(endpoint, error)
     if isinstance(error, TimeoutError):
-        return NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s")
+        return NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s")
     return NoAnswer(f"{endpoint}: {type(error).__name__}: {error}")
 
 
 def encode(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
-    """A body as it travels."""
+    """Serialize a request body as JSON or MessagePack."""
     if encoding == "msgpack":
         packed: bytes = msgpack.packb(dict(body))
         return packed
@@ -336,15 +347,17 @@ def encode(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
 
 
 def decode(content_type: str, raw: bytes) -> Mapping[str, Any]:
-    """The body of a response. Raises `ValueError` if it does not come from a node, such as a proxy's page."""
+    """Parse a response body; raise `ValueError` if it cannot be from a node, such as a proxy's error page."""
     if content_type in (wire.MEDIA_JSON, wire.MEDIA_PROBLEM):
         body = json.loads(raw)
     elif content_type == wire.MEDIA_MSGPACK or content_type.endswith("+msgpack"):
         body = msgpack.unpackb(raw)
     else:
-        raise ValueError(f"an answer of type {content_type!r} is not a coordinator's")
+        raise ValueError(
+            f"unexpected content type {content_type!r}; check that the endpoint is a Holdfast node"
+        )
     if not isinstance(body, dict):
-        raise ValueError("the answer is not a mapping")  # noqa: TRY004 - one error for one meaning
+        raise ValueError("the response body is not an object")  # noqa: TRY004 - one error for one meaning
     return body
 
 
@@ -353,5 +366,5 @@ async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     async for chunk in response.content.iter_any():
         raw += chunk
         if len(raw) > bytes_max:
-            raise ValueError(f"the answer is longer than {bytes_max} bytes")
+            raise ValueError(f"the response exceeds the limit of {bytes_max} bytes")
     return bytes(raw)

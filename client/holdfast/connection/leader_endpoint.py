@@ -1,11 +1,9 @@
-"""Chooses the endpoint of a client: that of the leader, once it is known, because other nodes forward requests to it.
+"""Switching of a client to the leader's endpoint, which saves the forwarding hop.
 
-Rules:
-* Changing the endpoint loses no response. The new stream is open before the first request uses it, and requests on the old stream
-  are answered there. If no stream to the leader can be opened, the client stays where it is and tries again later.
-* Changes are rare, whatever nodes report, and the clients of a fleet do not change at the same moment.
-* An endpoint is used only if it was given to the client, or learnt as that of another node (`Endpoints.learn`): the client sends
-  its credential there.
+* A switch loses no response. The new stream opens first, and requests on the old stream finish there. If the leader is
+  unreachable, the client stays and retries later.
+* Switches are rate-limited and jittered, so clients do not all reconnect at once.
+* Only configured or discovered endpoints are used, because the client sends its credential there.
 """
 
 from __future__ import annotations
@@ -25,15 +23,16 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 MOVES_APART_SECONDS: Final = 10.0
-"""From one change, or attempt at one, to the next. A reported leader that does not answer costs one detour in this time, and a
-client that has left an overloaded leader returns after it."""
+"""The minimum time between attempts to switch to the leader, also after leaving an overloaded one."""
 SPREAD_SECONDS: Final = 0.5
-"""Within this time the clients that learn of a new leader at the same moment connect to it."""
+"""The maximum random delay before connecting to a new leader."""
 
 
 class Moves:
-    """Those of one client. `open_at` opens a stream to an endpoint if there is none (False: not possible); `left` is called with
-    the previous endpoint."""
+    """Tracks the reported leader and switches one client to its endpoint.
+
+    `ensure_stream` opens a stream to an endpoint and returns whether that worked. `on_switched` gets the previous endpoint.
+    """
 
     def __init__(
         self,
@@ -50,30 +49,30 @@ class Moves:
         self._moving: asyncio.Task[None] | None = None
 
     def steer(self, endpoints: Endpoints) -> None:
-        """See `http.Steering`."""
+        """Start redirecting `endpoints` to the leader."""
         self._endpoints = endpoints
         endpoints.on_overloaded = self._look
 
     def heard(self, leader: str) -> None:
-        """A node says where the leader is."""
+        """Record the leader's address as reported by a node."""
         self._leader = leader
         self._look()
 
     def learn(self, endpoint: str, addresses: list[str]) -> None:
-        """The node at `endpoint` reports the addresses of all nodes."""
+        """Record the member addresses that the node at `endpoint` reported."""
         if self._endpoints is not None:
             self._endpoints.learn(endpoint, addresses)
             self._look()
 
     async def aclose(self) -> None:
-        """Make no further changes."""
+        """Cancel a running endpoint switch and start no further ones."""
         self._endpoints = None
         if self._moving is not None:
             self._moving.cancel()
             await asyncio.gather(self._moving, return_exceptions=True)
 
     def _look(self) -> None:
-        """Whether there is another endpoint to use. Called after each event that may change this."""
+        """Start a background switch if the leader is at another known endpoint."""
         endpoints = self._endpoints
         if endpoints is not None and self._moving is None and self._is_elsewhere(endpoints):
             self._moving = asyncio.get_running_loop().create_task(
@@ -85,7 +84,7 @@ class Moves:
         return self._leader != endpoints.current and self._leader in endpoints.all
 
     async def _move(self, endpoints: Endpoints) -> None:
-        """Try until the client uses the leader's endpoint, or there is no other one."""
+        """Retry switching until the client uses the leader's endpoint or that endpoint is unknown."""
         while self._is_elsewhere(endpoints):
             leader = self._leader
             at = self._clock.now() + endpoints.draw() * SPREAD_SECONDS
@@ -97,7 +96,9 @@ class Moves:
             try:
                 is_open = await self._open_at(leader)
             except NotSent as error:
-                log.info("no stream to the leader (%s)", error)
+                log.info(
+                    "cannot open a stream to the leader (%s); keeping the current endpoint", error
+                )
                 is_open = False
             if is_open and leader == self._leader and before == endpoints.current:
                 endpoints.prefer(leader)
@@ -108,6 +109,6 @@ class Moves:
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
-            log.error("moving to the leader failed: %s", error, exc_info=error)
+            log.error("switching to the leader's endpoint failed: %s", error, exc_info=error)
         else:
-            self._look()  # reports that have arrived since the last look
+            self._look()  # the leader may have changed during the switch

@@ -1,11 +1,10 @@
-"""What was asked on a stream and has not left yet, and when the next frame of it leaves.
+"""Batching of outgoing stream requests into frames.
 
-Rules:
-* What nobody waits for any more is taken out, and does not leave.
-* Two frames may be on their way of which nothing has been answered yet; what is asked meanwhile gathers for the next one. So a call
-  that is alone, or beside one other, never waits; with many, a frame carries what the last answers have set free.
-* Acquires that wait for a lock do not count: they are answered when somebody releases it. Renewals count for themselves: a node
-  gathers them for 50 ms if nothing else comes, and no acquire must stand behind them for so long.
+* A request whose caller has given up is removed before it is sent.
+* At most two frames without any response are in flight; later requests accumulate into the next frame. One or two
+  concurrent calls therefore never wait, and many calls form large batches.
+* Waiting acquires do not count towards that limit, because their response depends on a release. Renewals have their own
+  count, because a node may delay them by 50 ms and acquires must not queue behind them.
 """
 
 from __future__ import annotations
@@ -16,22 +15,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Set
 
 FRAMES_ON_WAY_MAX: Final = 2
-"""Frames of which nothing has been answered yet."""
+"""The maximum number of sent frames that have had no response yet."""
 ARRAY_HEAD_BYTES: Final = 3
-"""Of an array of up to 65,535 entries."""
+"""The size of the MessagePack header of an array with up to 65,535 elements."""
 
 
 class Outbox:
-    """That of one connection."""
+    """The queue of unsent requests of one stream connection."""
 
     def __init__(self, asked: Mapping[int, object], refuse: Callable[[int, str], None]) -> None:
-        """`asked`: by number, what has no answer yet. `refuse`: told of an entry that no frame can carry."""
+        """Create an empty outbox. `pending` holds the unanswered calls by number; `refuse` fails an oversized request."""
         self.waiting: Final[dict[int, bytes]] = {}
-        """Packed entries by number, in the order in which they were asked."""
+        """The encoded unsent requests by call number, in submission order."""
         self.waits: Final[set[int]] = set()
-        """Of these, the acquires that wait for a lock."""
+        """The call numbers of unsent acquires that will wait for a lock."""
         self.renewals: Final[set[int]] = set()
-        """And the renewals."""
+        """The call numbers of unsent lease renewals."""
         self.operations_max: int = 1
         self.bytes_max: int = 0
         self._asked = asked
@@ -40,13 +39,13 @@ class Outbox:
         self._renewals_on_way: list[Set[int]] = []
 
     def withdraw(self, number: int) -> bool:
-        """It does not leave. False: it has left already."""
+        """Remove an unsent request from the queue; return False if it was already sent."""
         self.waits.discard(number)
         self.renewals.discard(number)
         return self.waiting.pop(number, None) is not None
 
     def next_frame(self) -> bytes:
-        """What leaves now; empty: nothing."""
+        """Return the next frame to send, or empty bytes if nothing may be sent now."""
         waiting = self.waiting
         if not waiting or not self._may_leave():
             return b""
@@ -61,7 +60,7 @@ class Outbox:
         return array_of(frame.values())
 
     def _may_leave(self) -> bool:
-        """Renewals are taken along by whatever else leaves."""
+        """Return whether the in-flight limit allows another frame. Renewals may join any other request."""
         self._on_way = self._unanswered(self._on_way)
         if len(self._on_way) >= FRAMES_ON_WAY_MAX:
             return False
@@ -84,13 +83,19 @@ class Outbox:
             self._on_way.append(calls)
 
     def _first_that_fit(self) -> dict[int, bytes]:
-        """An entry that no frame can carry is refused, as the node refuses the plain call: its frame would end the connection."""
+        """Return the oldest requests that fit in one frame.
+
+        A request that exceeds the frame size by itself is refused, because sending it would close the connection.
+        """
         frame: dict[int, bytes] = {}
         size = ARRAY_HEAD_BYTES
         for number, packed in self.waiting.copy().items():
             if ARRAY_HEAD_BYTES + len(packed) > self.bytes_max:
                 self.withdraw(number)
-                self._refuse(number, f"{len(packed)} bytes are more than a frame may have")
+                self._refuse(
+                    number,
+                    f"a request of {len(packed)} bytes exceeds the frame limit of {self.bytes_max}",
+                )
                 continue
             size += len(packed)
             if size > self.bytes_max or len(frame) == self.operations_max:
@@ -100,7 +105,7 @@ class Outbox:
 
 
 def array_of(entries: Collection[bytes]) -> bytes:
-    """A msgpack array of what is packed already; empty for none."""
+    """Join encoded elements into a MessagePack array, or return empty bytes if there are none."""
     count = len(entries)
     if count == 0:
         return b""

@@ -1,6 +1,6 @@
-"""One operation that was sent on a stream, until its response arrives, and what that response means.
+"""A request that awaits its response on a stream, and the decoding of that response.
 
-Rule: it belongs to one connection, and is over with it. It has a future, and neither a task nor a timer.
+A pending call ends with its connection. It has a future, but no task or timer.
 """
 
 from __future__ import annotations
@@ -24,20 +24,22 @@ if TYPE_CHECKING:
 
 
 class Carrier(Protocol):
-    """The connection, as far as an operation needs it."""
+    """The part of a stream connection that a pending call uses."""
 
     @property
-    def endpoint(self) -> str: ...
+    def endpoint(self) -> str:
+        """The address of the connected node."""
 
     def forget(self, sent: Sent) -> None:
-        """No caller waits for it. If it has not left yet, it is not sent."""
-        ...
+        """Abandon a pending call, and drop its request if it is still unsent."""
 
 
 class Sent(msgspec.Struct, eq=False):
-    """One operation on its way. Await `future`, and call `forget` if that is cancelled; `outcome` says what its result means.
+    """A request on a stream that awaits its response.
 
-    A `Struct`, because a lock cycle makes two, and an `__init__` takes three times as long."""
+    Await `future` and decode its result with `outcome`; call `forget` if cancelled. This is a `Struct` because a Python
+    `__init__` takes three times as long, and every lock cycle creates two.
+    """
 
     connection: Carrier
     number: int
@@ -47,16 +49,17 @@ class Sent(msgspec.Struct, eq=False):
         default_factory=asyncio.Future
     )
     is_wait: bool = False
-    """An acquire that waits: silence says nothing about the node."""
+    """Whether the call is a waiting acquire, whose timeout does not indicate a dead node."""
 
     @property
     def endpoint(self) -> str:
+        """The address of the node that handles this call."""
         return self.connection.endpoint
 
     def outcome(
         self, result: Entry | NotSent | NoAnswer, request: Request | None = None
     ) -> Answer | Unanswered:
-        """What came of it, as of a plain call with `body`."""
+        """Decode the future's result into a response or a failed attempt. Grants and opened sessions need `request`."""
         endpoint = self.endpoint
         if not isinstance(result, list):
             self.forget()
@@ -69,7 +72,7 @@ class Sent(msgspec.Struct, eq=False):
     def granted(
         self, result: Entry | NotSent | NoAnswer, key: str
     ) -> Granted | Answer | Unanswered:
-        """What came of an acquire of `key` alone, exclusively."""
+        """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
         if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
             return self.outcome(result)
         try:
@@ -89,20 +92,20 @@ class Sent(msgspec.Struct, eq=False):
                 None,
                 result[8] if len(result) > 8 else None,
             )
-            return tuple.__new__(Granted, parts)  # as `Granted(*parts)`, without a call of Python
+            return tuple.__new__(Granted, parts)  # skips the Python-level constructor
         except (ValueError, LookupError, TypeError) as error:
             return self._unreadable(error)
 
     def _unreadable(self, error: Exception) -> Unanswered:
-        unreadable = NoAnswer(f"{self.endpoint}: an answer that cannot be read")
+        unreadable = NoAnswer(f"{self.endpoint} sent a response that cannot be read")
         unreadable.__cause__ = error
         return Unanswered(self.endpoint, unreadable)
 
     def stop(self) -> None:
-        """Whoever awaits the future goes on, without an answer."""
+        """Wake the waiting caller with `NoResponse`."""
         if not self.future.done():
-            self.future.set_result(NoAnswer("the wait was ended"))
+            self.future.set_result(NoAnswer("the session ended while waiting for the lock"))
 
     def forget(self) -> None:
-        """Nobody waits for it any more. What has not left does not leave."""
+        """Abandon this call, and drop its request if it is still unsent."""
         self.connection.forget(self)

@@ -1,9 +1,8 @@
-"""Sends a request to the cluster until there is a definite response or the time is over.
+"""Retries and failover: sends a request until it has a definite response or times out.
 
-Rule: an attempt that may have taken effect is repeated only as the SAME request. So callers pass only idempotent requests: reads,
-and calls with a request id, a token, or an id that the client has chosen. Refusals from before the log (`no_leader`,
-`overloaded`) are retried too. Every other response of a node is definite and is returned. When the time is over, the error is
-`Unreachable` if no attempt can have taken effect, and otherwise `UnknownOutcome`.
+A retry always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request id, a
+token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
+`Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
 """
 
 from __future__ import annotations
@@ -44,13 +43,15 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 ATTEMPT_SECONDS: Final = 3.0
-"""A live node answers a call without a wait in milliseconds, or with `no_leader` / 504. A node that is silent for this long is
-frozen or cut off, and the client tries another one."""
+"""The timeout of one attempt that does not wait for a lock. A healthy node responds in milliseconds."""
 REASK_SECONDS: Final = 10.0
-"""A waiting acquire is asked again, under its id and through the next endpoint, this often: a frozen node hides a grant for no
-longer, and the wait at the cluster (at most 30 s a call) is extended long before it ends, which keeps the place in the queue."""
+"""The interval at which a waiting acquire is resent through the next endpoint.
+
+It bounds how long a frozen node can hide a grant. It also extends the wait at the cluster (at most 30 s a call) early
+enough to keep the place in the queue.
+"""
 ASKS_PENDING_MAX: Final = 4
-"""Older calls of one waiting acquire that may still be open; each should have been told that it was superseded."""
+"""The maximum number of concurrent attempts of one waiting acquire."""
 
 _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
@@ -62,24 +63,24 @@ NOT_ACQUIRED_CODES: Final = (
 
 @dataclass(slots=True)
 class Tries:
-    """The state of one request while it is being retried."""
+    """The state of one request across its retries."""
 
     attempts: int = 0
     may_have_acted: bool = False
     last: str = "nothing was tried"
     refused: str = ""
-    """The last refusal of a node that had no leader or too much to do: silence after it does not say why."""
+    """The last `no_leader` or `overloaded` message, which explains more than a later timeout."""
     hopeless: int = 0
-    """Attempts in a row after which the endpoint was not worth another one."""
+    """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None
-    """Of the last attempt, if that was its outcome."""
+    """The connection error of the last attempt, if it had one."""
     others: int = 0
-    """Endpoints at which it was the same."""
+    """The number of other endpoints that were unreachable too."""
 
 
 @value
 class Conclusion:
-    """The final outcome: a definite response, and whether an earlier attempt may have taken effect."""
+    """The definite response to a request, and whether an earlier attempt may have taken effect."""
 
     answer: Answer
     may_have_acted: bool
@@ -87,7 +88,7 @@ class Conclusion:
 
 @dataclass(slots=True)
 class Requester:
-    """Sends requests, with failover and backoff. One per client."""
+    """Sends the requests of one client, with retries, failover and backoff."""
 
     transport: Transport
     endpoints: Endpoints
@@ -95,16 +96,17 @@ class Requester:
     draw: Callable[[], float]
     policy: retry.Policy = field(default_factory=retry.Policy)
     has_answered: bool = False
-    """Whether any node ever responded. If so, an unreachable cluster counts as restarting, and otherwise as a wrong address."""
+    """Whether any node has ever responded, which tells a restarting cluster from a wrong address."""
 
     settle: Callable[[], None] = lambda: None
-    """Called before a request from outside of the client's own tasks; see `runtime/event_loop.py`."""
+    """A hook that binds the client to the running event loop before a user's request."""
 
     def send(self, entry: Entry, seconds: float) -> Sent | None:
-        """A first attempt without a coroutine, where the transport takes it at once. None: call `ask`, or `ask_waiting` for an
-        acquire that waits.
+        """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
 
-        Unless it succeeds, pass its outcome to them as `first`: they continue with the same request."""
+        Returns None if no stream can take it now. In that case, or if the attempt fails, call `request` or
+        `request_with_wait`, and pass the failed outcome as `first`.
+        """
         streams: Mapping[str, StreamConnection] | None = getattr(
             self.transport, "connections", None
         )
@@ -121,9 +123,20 @@ class Requester:
         ended: asyncio.Future[str] | None = None,
         first: Answer | Unanswered | None = None,
     ) -> Conclusion:
-        """One attempt after the other until a definite response. Raises `Unreachable`, `UnknownOutcome`. `on_failure` is called
-        after each attempt without one. `ended`: once it is done there is no reason for another. `first`: what came of the first
-        attempt, which was made by `send`."""
+        """Retry a request until it has a definite response.
+
+        Args:
+            request: An idempotent request.
+            give_up_at: The deadline for all attempts.
+            attempt_seconds: The timeout of each attempt.
+            on_failure: Called with the message of each failed attempt.
+            ended: A future whose completion stops further retries.
+            first: The outcome of an attempt already made on the fast path.
+
+        Raises:
+            Unreachable: No attempt took effect.
+            UnknownOutcome: An attempt may have taken effect.
+        """
         tries: Tries | None = None
         while True:
             endpoint = self.endpoints.current
@@ -160,11 +173,11 @@ class Requester:
         ended: asyncio.Future[str],
         first: Answer | Unanswered | None = None,
     ) -> Conclusion | None:
-        """An acquire that waits. `request_for(wait_ms)` is the request; it is asked again in time, before the older call ends.
+        """Send an acquire that waits in the queue, and resend it before each attempt's wait expires.
 
-        A repeat attaches to the waiter, so the older call learns that it was superseded (504), which is ignored. The first
-        definite answer counts: all calls speak of the same request. None: the session (`ended`) is over, and the waiter with
-        it. Gives up `patience` seconds after `wait_until`. `first`: as of `ask`.
+        `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded attempt's error
+        is ignored. The first definite response of any attempt counts. Returns None if the session has `ended`, and gives up
+        `request_timeout` seconds after `wait_until`.
         """
         give_up_at = wait_until + patience
         tries = Tries()
@@ -190,9 +203,9 @@ class Requester:
                     return None
                 if isinstance(outcome, Answer):
                     return Conclusion(outcome, tries.may_have_acted)
-                if outcome is None:  # silence, which is what waiting looks like
+                if outcome is None:  # no response yet, which is normal while waiting
                     tries.may_have_acted = True
-                    tries.last = f"{endpoint} did not answer"
+                    tries.last = f"{endpoint} did not respond"
                     endpoint = self.endpoints.after(endpoint)
                     if self.clock.now() >= give_up_at:
                         _give_up(tries)
@@ -210,7 +223,7 @@ class Requester:
         turn_at: float,
         ended: asyncio.Future[str],
     ) -> Answer | _Failed | None:
-        """The first definite answer of any call, or what came of the newest, or None: nothing by `turn_at`."""
+        """Return the first definite response of any attempt, the failure of the newest attempt, or None at `resend_at`."""
         timer = asyncio.create_task(self.clock.sleep_until(turn_at))
         try:
             while True:
@@ -241,8 +254,10 @@ class Requester:
         give_up_at: float,
         wait_until: float = math.inf,
     ) -> None:
-        """Note what happened, move to the next endpoint, wait; raises when it is time to give up. `wait_until`: when the caller's
-        own wait ends, which a node that wants to be left alone does not make longer."""
+        """Record a failed attempt, fail over and sleep before the retry; raise if no retry is left.
+
+        A node's `retry_after` never extends the caller's own wait, which ends at `wait_until`.
+        """
         tries.last = failed.told
         if failed.failure is Failure.REFUSED:
             tries.refused = failed.told
@@ -272,7 +287,7 @@ class Requester:
             await self.clock.sleep_until(min(now + delay, end_of_wait))
 
     def _is_hopeless(self, tries: Tries, failed: _Failed) -> bool:
-        """Whether to fail at once: the store says so, or no node responds at any endpoint, and none ever did."""
+        """Return whether to stop retrying: the store reports a lasting fault, or no endpoint was ever reachable."""
         if failed.failure is Failure.REFUSED:
             return failed.is_lasting
         return tries.hopeless >= len(self.endpoints) and not self.has_answered
@@ -289,7 +304,7 @@ class _Failed:
 
 
 def _outcome_of(first: Answer | Unanswered) -> Answer | _Failed | None:
-    """Of an acquire that waits; None: no answer yet."""
+    """Classify the fast-path attempt of a waiting acquire; return None if it merely timed out."""
     if isinstance(first, Unanswered):
         return None if isinstance(first.error, Silence) else _unanswered(first.error)
     return first if first.code is None else _failed(first.endpoint, first) or first
@@ -302,12 +317,12 @@ def _unanswered(error: NotSent | NoAnswer) -> _Failed:
 
 
 def _failed(endpoint: str, answer: Answer) -> _Failed | None:
-    """Whether to retry after a response that is not a success. None: it is definite."""
+    """Return the failure to retry for an error response, or None if the response is definite."""
     code = answer.code
     told = f"{endpoint}: {code}: {answer.body.get('detail', '')}"
     if code in BUSY_CODES:
         after = float(answer.body.get("retry_after_ms") or 0) / MS_PER_SECOND
-        # A store that is full or read-only takes no effect either, and says that asking again does not help for now.
+        # A full or read-only store also changes nothing, but reports that a retry will not help.
         is_lasting = answer.body.get("lasting") is True
         return _Failed(Failure.REFUSED, told, after, code == wire.Code.OVERLOADED, is_lasting)
     if code == wire.Code.UNKNOWN_OUTCOME or error_status(answer) >= 500:
@@ -316,12 +331,12 @@ def _failed(endpoint: str, answer: Answer) -> _Failed | None:
 
 
 def wait_ms_of(seconds: float) -> int:
-    """`wait_ms` for one call: what is left, rounded up, within what the cluster allows a call."""
+    """Convert the remaining wait to milliseconds, rounded up and capped at the limit for one request."""
     return wire.WAIT_MS_MAX if seconds * 1000 >= wire.WAIT_MS_MAX else math.ceil(seconds * 1000)
 
 
 def seconds_of_wait(seconds: float) -> float:
-    """For one attempt of an acquire that waits for so long."""
+    """Return the timeout for one attempt of an acquire that may wait for `seconds`."""
     return min(REASK_SECONDS, seconds)
 
 
@@ -329,18 +344,18 @@ def _give_up(tries: Tries) -> NoReturn:
     before = f"; before: {tries.refused}" if tries.refused not in ("", tries.last) else ""
     told = f"last: {tries.last}{before}"
     if tries.may_have_acted:
-        raise UnknownOutcome(f"no node could tell the outcome in time ({told})")
+        raise UnknownOutcome(f"the request timed out and may have taken effect ({told})")
     if tries.hopeless:
         raise (
             Unreachable(tries.last)
             if tries.unsent is None
             else unreachable(tries.unsent, tries.others)
         )
-    raise Unreachable(f"no node took the request in time ({told})")
+    raise Unreachable(f"no node accepted the request before the timeout ({told})")
 
 
 def unreachable(error: NotSent, others: int = 0) -> Unreachable:
-    """The error for an attempt that reached no node, with what to do about it. `others`: endpoints with the same outcome."""
+    """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
     where = f" (nor can the other {others})" if others else ""
     told = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
     told._may_come = error.may_come
@@ -348,11 +363,12 @@ def unreachable(error: NotSent, others: int = 0) -> Unreachable:
 
 
 def error_status(answer: Answer) -> int:
+    """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
     return int(answer.body.get("status") or _STATUS_BY_CODE.get(answer.code, 0))
 
 
 def refusal(answer: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
-    """The exception for a definite answer that is not a success."""
+    """Build the exception that corresponds to a definite error response."""
     body: Any = answer.body
     code = answer.code or ""
     detail = str(body.get("detail") or body.get("title") or "refused")

@@ -1,9 +1,7 @@
-"""Resolves the host names of nodes.
+"""Host name resolution for node addresses, using the system resolver.
 
-Rules:
-* A name server that does not answer is a different error from a node that does not: nothing was sent to any node.
-* A slow look-up continues in the background, and the next request for that name uses it.
-* Names are resolved as the machine resolves them.
+A DNS timeout is reported separately from a node timeout, because nothing was sent. A slow lookup continues in the
+background and serves the next request for that name.
 """
 
 from __future__ import annotations
@@ -17,11 +15,11 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from holdfast.runtime.threads import NAMES
 
 NAME_SECONDS_MAX: Final = 1.5
-"""For one attempt; below the time for a connection, so that the error names the name server and not the node."""
+"""The DNS timeout of one attempt; shorter than the connect timeout, so that the error blames DNS."""
 
 
 class Resolver(AbstractResolver):
-    """Make it, use it and close it on one event loop."""
+    """An aiohttp DNS resolver that shares concurrent lookups. It belongs to one event loop."""
 
     def __init__(self) -> None:
         self._under_way: dict[tuple[str, int, int], asyncio.Future[list[Any]]] = {}
@@ -29,7 +27,7 @@ class Resolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Raises `OSError`: there is no such name, or nobody says in time."""
+        """Return the addresses of a host; raise `OSError` if the name is unknown or the lookup times out."""
         asked = (host, port, int(family))
         looking = self._under_way.get(asked)
         if looking is None:
@@ -55,7 +53,7 @@ class Resolver(AbstractResolver):
         ]
 
     async def close(self) -> None:
-        """A look-up that is under way ends by itself."""
+        """Forget the running DNS lookups, which finish on their own."""
         self._under_way.clear()
 
     def _found(self, asked: tuple[str, int, int], done: asyncio.Future[list[Any]]) -> None:
@@ -65,15 +63,13 @@ class Resolver(AbstractResolver):
 
 
 def _look_up(host: str, port: int, family: int) -> list[tuple[int, int, str, int]]:
-    """On a thread: family, protocol, address and port of each."""
+    """Resolve a host on the calling thread, and return the family, protocol, address and port of each result."""
     found = []
     for kind, _, protocol, _, address in socket.getaddrinfo(
         host, port, family=family, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
     ):
         shown, shown_port = str(address[0]), int(address[1])
-        if (
-            kind == socket.AF_INET6 and address[-1]
-        ):  # a link-local address is of no use without its link
+        if kind == socket.AF_INET6 and address[-1]:  # a link-local address needs its scope id
             numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
             shown, _ = socket.getnameinfo(address, numeric)
         found.append((int(kind), protocol, shown, shown_port))

@@ -1,8 +1,7 @@
-"""Whether to retry, and when. Pure: the caller passes in the time and one random number.
+"""The retry schedule: exponential backoff with jitter, bounded by a deadline and an attempt count.
 
-What may be retried is decided elsewhere, by the request id or because the call is idempotent. Here is only for how long: limited
-by the total time and the number of attempts, with exponential backoff and jitter, so that the clients do not all return at the
-end of an election.
+Jitter keeps clients from all retrying at the end of an election. The caller passes in the time and the random number, and
+decides whether a request is safe to retry.
 """
 
 from __future__ import annotations
@@ -12,24 +11,27 @@ from enum import Enum
 from typing import Final
 
 ATTEMPTS_MAX: Final = 10_000
-"""Only a backstop against a mistake in the arithmetic of time; the budget ends every call long before."""
+"""A safety limit on the attempts of one request. The deadline normally ends a request much earlier."""
 
 
 LAST_ATTEMPT_SECONDS_MIN: Final = 0.01
-"""An attempt that starts with no time to be answered gains nothing, and turns a definite `Unreachable` into an unknown outcome."""
+"""The minimum time that must remain to start another attempt.
+
+An attempt without time for a response would only turn `Unreachable` into `UnknownOutcome`.
+"""
 
 
 class Failure(Enum):
-    """Why an attempt has no final answer."""
+    """The reason why an attempt got no definite response."""
 
     NOT_SENT = "not_sent"  # no connection: took no effect
     REFUSED = "refused"  # no_leader, overloaded: took no effect
-    UNKNOWN = "unknown"  # sent, and no usable answer: may have taken effect
+    UNKNOWN = "unknown"  # no usable response: may have taken effect
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """How eagerly to ask again. Seconds."""
+    """The backoff bounds in seconds, and the attempt limit."""
 
     backoff_first: float = 0.05
     backoff_max: float = 1.0
@@ -47,10 +49,10 @@ def decide(
     draw: float,
     retry_after: float = 0.0,
 ) -> float | None:
-    """Seconds to wait before the next attempt, or None: give up.
+    """Return the seconds to wait before the next attempt, or None to give up.
 
-    `attempts`: how many were made; `draw`: uniform in [0, 1); `retry_after`: what the node asked for. As long as there is an
-    endpoint that was not tried, a dead or silent one costs no backoff.
+    `attempts` counts those already made, `draw` is uniform in [0, 1), and `retry_after` is the delay that the node
+    requested. Failing over from a dead endpoint to an untried one needs no backoff.
     """
     if attempts >= policy.attempts_max or now >= give_up_at:
         return None

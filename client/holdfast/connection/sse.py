@@ -1,6 +1,6 @@
-"""A parser of server-sent events that arrive in pieces (WHATWG HTML, section 9.2). Pure: bytes in, events out.
+"""An incremental parser for server-sent events (WHATWG HTML, section 9.2).
 
-Rule: an event is complete at its blank line; one that was cut off is dropped. What is buffered between two pieces is limited.
+An event is complete at its blank line, and a truncated one is dropped. The buffer is bounded.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import Final
 
 EVENT_BYTES_MAX: Final = 1024 * 1024
-"""64 keys of 512 bytes, escaped as badly as JSON can, with every other field at its limit, are less than a quarter of it."""
+"""The maximum size of a server-sent event; over four times the largest that a node can produce."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One block of the stream. `data` None: it only moved the id on (a sign of life)."""
+    """One server-sent event. A heartbeat has an id but no data."""
 
     id: str | None
     event: str
@@ -22,17 +22,19 @@ class Frame:
 
 
 class Malformed(ValueError):
-    """Not a stream of events, or one of endless lines."""
+    """The server-sent event stream is not UTF-8, or has an oversized event."""
 
 
 class Parser:
+    """An incremental parser that turns byte chunks into server-sent events."""
+
     def __init__(self) -> None:
         self._rest = b""
         self._lines: list[bytes] = []
         self._size = 0
 
     def feed(self, piece: bytes) -> list[Frame]:
-        """The blocks that this piece completes. Raises `Malformed`."""
+        """Parse a chunk and return the events that it completes, or raise `MalformedEventStream`."""
         *lines, self._rest = (self._rest + piece).split(b"\n")
         frames: list[Frame] = []
         for line in (each.removesuffix(b"\r") for each in lines):
@@ -58,7 +60,7 @@ def _frame(lines: list[bytes]) -> Frame:
         try:
             name, _, value = line.decode().partition(":")
         except UnicodeDecodeError as error:
-            raise Malformed("the stream is not UTF-8") from error
+            raise Malformed("the event stream is not UTF-8") from error
         fields.setdefault(name, []).append(value.removeprefix(" "))
     data = fields.get("data")
     return Frame(

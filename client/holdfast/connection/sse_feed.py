@@ -1,7 +1,6 @@
-"""The feed of a watch as server-sent events: a request of its own, which all nodes and proxies support.
+"""An event feed over server-sent events, the fallback that every node and proxy supports.
 
-Rule: only the events of the last piece are buffered. Events that arrived before the end of the stream are delivered before the
-end is reported.
+Only the events of the last chunk are buffered. They are delivered before the end of the stream is reported.
 """
 
 from __future__ import annotations
@@ -22,22 +21,23 @@ if TYPE_CHECKING:
 
 
 class SseFeed:
-    """See `streams.Feed`. Made by `open_sse_feed`."""
+    """An event feed that reads server-sent events from an HTTP response."""
 
     def __init__(self, stream: Stream) -> None:
         self.revision: int = -1
         self._stream = stream
         self._parser = Parser()
         self._records: list[Record] = []
-        self._told = 0  # up to which revision the node has said everything
+        self._told = 0
         self._end: Exception | None = None
 
     async def begin(self, seconds: float) -> None:
-        """Return when the node has said after which revision it begins."""
+        """Wait until the node reports the revision at which the feed starts."""
         while self.revision < 0:
             await self._take_piece(seconds)
 
     async def read(self, seconds: float) -> list[Record]:
+        """Return the buffered events, reading one more chunk if there is nothing new."""
         if self.revision == self._told:
             await self._take_piece(seconds)
         records, self._records = self._records, []
@@ -45,6 +45,7 @@ class SseFeed:
         return records
 
     def close(self) -> None:
+        """Close the HTTP response that carries the events."""
         self._stream.close()
 
     async def _take_piece(self, seconds: float) -> None:
@@ -74,7 +75,7 @@ class SseFeed:
 
 
 def _end_of(gone: dict[str, Any]) -> Exception:
-    """Unless events are lost, the cause is the node, or a reader that was too slow: the watch continues at another node."""
+    """Convert the node's final `gone` event to `NoLongerKept`, or to `NoResponse` if the watch can resume elsewhere."""
     detail = str(gone.get("detail", ""))
     if gone.get("reason") == wire.Code.NO_LONGER_KEPT:
         first_revision = int(gone.get("first_revision") or 0)

@@ -1,10 +1,8 @@
-"""One stream to one node: the requests of one turn of the event loop leave as one frame, and each response goes to its request.
+"""One WebSocket connection to a node, which batches requests into frames and routes responses to their callers.
 
-Rules:
-* An operation has one future, and neither a task nor a timer. One sweep handles all deadlines.
-* The node sets a window: the number of requests that may be in flight. Further requests wait here.
-* Events of a watch go to the feed of that watch.
-It knows frames and the WebSocket. It does not know sessions, endpoints, retries and the meaning of events.
+* A request has a future, but no task or timer. One timer handles all deadlines.
+* The node sets the window, the number of requests that may be in flight. Further requests wait here.
+* Watch events go to the listener of their watch. Sessions and retries are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -39,25 +37,27 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 WINDOW_RESERVE: Final = 64
-"""Of the window, kept for what is no acquire: a thousand that wait must never stand in the way of a renewal or a release."""
+"""The window slots that acquires may not use, so that waiting acquires never block a renewal or release."""
 
 CLOSE_SECONDS: Final = 1.0
-"""What a node gets to say that it has heard of the end; a frozen one never does."""
+"""The timeout of the WebSocket close handshake, which a frozen node never completes."""
 
 CANCELLED: Final = "its tasks were cancelled"
-"""As `asyncio.run` does with all tasks at its end. Bodies that end then still give their locks back, through another one."""
+"""The close reason when the connection's tasks are cancelled, as at the end of `asyncio.run`.
+
+Blocks that unwind afterwards release their locks over a new connection.
+"""
 
 
 class Listener(Protocol):
-    """Whoever has a watch on a connection."""
+    """The receiver of one watch's messages on a stream connection."""
 
     def hear(self, entry: Entry | None) -> None:
-        """One thing that the node says of it; None: the connection is over."""
-        ...
+        """Handle a message for this watch, or None when the connection has closed."""
 
 
 class StreamConnection:
-    """Made by `open`. `on_closed` is called once, when it is over."""
+    """A multiplexed WebSocket connection to one node, created by `open`. It calls `on_closed` once when it ends."""
 
     def __init__(
         self,
@@ -69,8 +69,7 @@ class StreamConnection:
         led_from: Callable[[str], None],
         members_at: Callable[[str, list[str]], None],
     ) -> None:
-        """`pushed` hears what became of a session, `led_from` at which address the leader is, `members_at` from this endpoint at
-        which addresses all nodes are."""
+        """Wrap an open socket. The callbacks receive session notifications, the leader's address and the member list."""
         self.on_closed: Callable[[], None] = lambda: None
         self.is_closed: bool = False
         self._socket = socket
@@ -87,17 +86,17 @@ class StreamConnection:
         self._outbox = Outbox(self._asked, self._refuse)
         self._waiting = self._outbox.waiting
         self._listeners: dict[int, weakref.ref[Listener] | None] = {}
-        """By the number of the watch, until the node has said that it is over. None: nobody listens any more."""
+        """The watch listeners by watch number; None for a cancelled watch until the node confirms its end."""
         self._said: list[bytes] = []
-        """Entries about watches that have not left yet: a few for each."""
+        """The encoded watch control messages that are still unsent."""
         self._tells_quiet = False
         self._room: deque[asyncio.Future[None]] = deque()
         self._window = 1
         self._asked_max = 0
-        """As many may be asked before another acquire has to wait for its place; 0 when it is closed."""
+        """The number of pending calls at which an acquire must wait for a window slot; 0 once closed."""
         self._is_scheduled = False
         self._woken: asyncio.Future[None] = self.loop.create_future()
-        """What the writer awaits. An `asyncio.Event` takes five calls and a system call for each frame."""
+        """The future that wakes the writer task. An `asyncio.Event` would cost five calls and a system call a frame."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._heard_at = clock.now()
@@ -116,7 +115,7 @@ class StreamConnection:
         led_from: Callable[[str], None],
         members_at: Callable[[str, list[str]], None],
     ) -> StreamConnection:
-        """Connect and hear what the node has to say first. Raises what aiohttp raises, and `NoAnswer`, `ValueError`."""
+        """Connect and read the node's hello message; raise an aiohttp error, `NoResponse` or `ValueError` on failure."""
         socket = await session.ws_connect(
             url,
             headers=headers,
@@ -134,7 +133,7 @@ class StreamConnection:
         try:
             message = await socket.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
-                raise NoAnswer("it ended before the node said anything")
+                raise NoAnswer("the stream closed before the node's hello message")
             connection._greeted(message.data)
         except BaseException:
             await socket.close()
@@ -147,8 +146,11 @@ class StreamConnection:
         return connection
 
     async def ask(self, entry: Entry, request: Request, seconds: float) -> Answer:
-        """The answer within `seconds`, as that of a plain call with `body`. Raises `NotSent`, `NoAnswer`; `ValueError`,
-        `TypeError` and `OverflowError` for what msgpack cannot carry."""
+        """Send a request's entry and return its response within `seconds`, waiting for a window slot if necessary.
+
+        Raises `NotSent` or `NoResponse`. Values that MessagePack cannot encode raise `ValueError`, `TypeError` or
+        `OverflowError`.
+        """
         if len(self._asked) >= self._asked_max:
             give_up_at = self._clock.now() + seconds
             await self._until_there_is_room(entry, seconds)
@@ -167,14 +169,16 @@ class StreamConnection:
         return outcome
 
     def send(self, entry: Entry, seconds: float, *, has_place: bool = False) -> Sent | None:
-        """The same without a coroutine, where nothing has to be waited for before `entry` leaves. None: something has.
-        `has_place`: it has waited for its place in the window."""
+        """Queue a request without waiting; return None if the window is full or the connection is closed.
+
+        `has_slot` means that the caller has already waited for a window slot.
+        """
         asked = self._asked
         if len(asked) >= self._asked_max and (self.is_closed or not has_place):
             return None
         asked_at = self._clock.now()
         entry[1] = number = next(self._numbers)
-        # Packed here, one by one: what cannot be packed is its caller's to hear, and no reason for others to go without an answer.
+        # Encode each request separately, so that an encoding error affects only its own caller.
         self._waiting[number] = self._pack(entry)
         give_up_at = asked_at + seconds
         sent = asked[number] = Sent(self, number, asked_at, give_up_at, self.loop.create_future())
@@ -186,8 +190,7 @@ class StreamConnection:
         elif kind == RENEW:
             self._outbox.renewals.add(number)
         if not self._is_scheduled:
-            # The writer comes two turns of the loop later: whoever has just been granted a lock gives it back a turn after another
-            # one has asked for it, and both leave together.
+            # The writer runs two loop iterations later, so that an acquire and a release from the next iteration share a frame.
             self._is_scheduled = True
             self.loop.call_soon(self._wake)
         if give_up_at < self._timer_at:
@@ -195,6 +198,7 @@ class StreamConnection:
         return sent
 
     def forget(self, sent: Sent) -> None:
+        """Abandon a pending call and free its window slot."""
         self._asked.pop(sent.number, None)
         self._outbox.withdraw(sent.number)
         self._fewer_asked()
@@ -208,13 +212,13 @@ class StreamConnection:
             self.retire()
 
     def retire(self) -> None:
-        """Nothing new is asked here; over as soon as everything has its answer."""
+        """Close the connection as soon as all pending calls have their responses."""
         self._is_retired = True
         if not self._asked:
-            self._lose("it is not needed any more")
+            self._lose("the client switched to another endpoint")
 
     async def aclose(self) -> None:
-        """End it in order, or wait until it has ended."""
+        """Close the connection and wait for its tasks to finish."""
         self._lose("the client was closed")
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
@@ -222,17 +226,19 @@ class StreamConnection:
 
     @property
     def may_watch(self) -> bool:
-        """Whether there is a place for another watch. An older node has none: it would not tell a quiet one how far it is."""
+        """Whether the connection can carry another watch. Older nodes cannot, because they send no watch heartbeats."""
         return self._tells_quiet and len(self._listeners) < stream_wire.WATCHES_MAX
 
     @property
     def is_watched(self) -> bool:
-        """Whether there is a watch on it."""
+        """Whether the connection carries at least one watch."""
         return bool(self._listeners)
 
     def listen(self, listener: Listener) -> int:
-        """The number of a new watch, of which `listener` hears everything. If it is dropped without a word, the watch is ended with
-        the next thing that the node says of it. Raises `NotSent`."""
+        """Register a watch listener and return its watch number; raise `NotSent` if the connection is closed.
+
+        The reference is weak. If the listener is garbage-collected, its next message cancels the watch.
+        """
         if self.is_closed:
             raise NotSent(f"the stream to {self.endpoint} was closed")
         number = next(self._numbers)
@@ -240,23 +246,23 @@ class StreamConnection:
         return number
 
     def listen_no_more(self, number: int) -> None:
-        """End a watch. Harmless to repeat."""
+        """Cancel a watch and unregister its listener. Repeated calls do nothing."""
         if self._listeners.get(number) is not None:
             self._listeners[number] = None
             self.say([stream_wire.UNWATCH, number])
 
     def say(self, entry: Entry) -> None:
-        """Something about a watch: it waits for no operation, and none waits for it."""
+        """Queue a watch control message, which bypasses the request window."""
         self._said.append(self._pack(entry))
         self._wake()
 
     def waited_in_vain(self, since: float) -> None:
-        """If the node has said nothing at all since then, it is frozen or cut off."""
+        """Close the connection if the node has sent nothing since the given time."""
         if self._heard_at < since:
-            self._lose("the node says nothing")
+            self._lose("the node stopped responding")
 
     def _hear_of_watch(self, entry: Entry) -> None:
-        """Or the answer to a call for which nobody waits any more."""
+        """Deliver a message to its watch listener. Responses to abandoned calls also end here, and are dropped."""
         kind, number = entry[:2]
         known = self._listeners.get(number)
         if known is not None and (listener := known()) is not None:
@@ -281,16 +287,18 @@ class StreamConnection:
                         if room in self._room:
                             self._room.remove(room)
         except TimeoutError as error:
-            raise NotSent(f"too many operations wait for {self.endpoint}") from error
+            raise NotSent(
+                f"too many requests are pending at {self.endpoint}; reduce concurrency"
+            ) from error
 
     def _make_room(self) -> None:
-        """Whoever waits looks again: who may go on depends on what it asks."""
+        """Wake all callers that wait for a window slot; each rechecks the limit for its kind of request."""
         room, self._room = self._room, deque()
         for each in room:
             if not each.done():
                 each.set_result(None)
 
-    # -- out
+    # -- sending
 
     async def _write(self) -> None:
         socket = self._socket
@@ -315,7 +323,7 @@ class StreamConnection:
             self._woken.set_result(None)
 
     def _refuse(self, number: int, detail: str) -> None:
-        """As the node refuses the plain call."""
+        """Fail an oversized request locally with `too_large`, as the node would over HTTP."""
         asked = self._asked.pop(number, None)
         if asked is not None and not asked.future.done():
             code = wire.Code.TOO_LARGE
@@ -323,7 +331,7 @@ class StreamConnection:
             asked.future.set_result([stream_wire.REFUSED, 0, problem["status"], problem])
         self.loop.call_soon(self._fewer_asked)
 
-    # -- in
+    # -- receiving
 
     async def _read(self) -> None:
         socket = self._socket
@@ -331,12 +339,12 @@ class StreamConnection:
             while True:
                 message = await socket.receive()
                 if message.type is not aiohttp.WSMsgType.BINARY:
-                    self._lose("the node ended it")
+                    self._lose("the node closed the connection")
                     return
                 self._take(message.data)
                 if self.is_closed:
                     return
-                # Whoever has an answer goes on before the next frame is looked at, which may be here already.
+                # Let the woken callers run before reading the next frame, which may already be buffered.
                 await asyncio.sleep(0)
         except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
             self._lose(f"{type(error).__name__}: {error}")
@@ -357,9 +365,9 @@ class StreamConnection:
             self._outbox.bytes_max = int(told["frame_bytes_max"])
             self._tells_quiet = "heartbeat_ms" in told
         except (LookupError, TypeError, msgpack.UnpackException) as error:
-            raise ValueError("what the node says is not the stream") from error
+            raise ValueError("the node's first message is not a valid stream hello") from error
         if kind != stream_wire.HELLO or version != stream_wire.STREAM_VERSION:
-            raise ValueError("the node speaks another version of the stream")
+            raise ValueError(f"the node uses the unsupported stream protocol version {version!r}")
         for entry in entries[1:]:
             self._take_unasked(entry)
 
@@ -375,7 +383,7 @@ class StreamConnection:
         self._fewer_asked()
 
     def _take_unasked(self, entry: Entry) -> None:
-        """A push, or a word about a watch. What is not known is for a newer client."""
+        """Handle a pushed notification or watch message, ignoring kinds that only newer clients know."""
         if entry[1] != 0:
             self._hear_of_watch(entry)
         elif entry[0] == stream_wire.ENDED:
@@ -397,8 +405,10 @@ class StreamConnection:
         self._timer = self.loop.call_later(max(0.0, instant - self._clock.now()), self._expire)
 
     def _expire(self) -> None:
-        """Whoever has waited long enough has no answer. Said nothing at all since one was asked, the node is frozen or cut off,
-        unless all that was asked is to wait for a lock."""
+        """Time out the overdue calls, and close the connection if the node has been silent since one was sent.
+
+        A waiting acquire is no evidence of a dead node.
+        """
         self._timer, self._timer_at = None, math.inf
         now = self._clock.now()
         is_silent = False
@@ -410,17 +420,17 @@ class StreamConnection:
                 continue
             is_silent |= self._heard_at < each.sent_at and not each.is_wait
             seconds = each.give_up_at - each.sent_at
-            text = f"{self.endpoint} did not answer within {seconds:.3g} s"
+            text = f"{self.endpoint} did not respond within {seconds:.3g} s"
             each.future.set_result(NotSent(text) if is_unsent else Silence(text))
         if is_silent:
-            self._lose("the node says nothing")
+            self._lose("the node stopped responding")
             return
         left = [each.give_up_at for each in self._asked.values() if not each.future.done()]
         if left:
             self._look_at(min(left))
 
     def _lose(self, why: str) -> None:
-        """It is over: nobody who still waits gets an answer here."""
+        """Mark the connection as closed, and fail all pending calls and watches."""
         if self.is_closed:
             return
         self.is_closed = True

@@ -1,8 +1,7 @@
-"""The feed of a watch on the stream, the connection that also carries the calls of the client.
+"""An event feed on the WebSocket stream that also carries the client's requests.
 
-Rule: flow control by credit. A node sends only as many events as the client has granted, and the client grants more when events
-were read. So a slow reader does not block the connection, what is buffered here is limited, and the rest stays in the event log
-of the node.
+Flow control is credit-based: the node sends only as many events as the client has allowed, and reading grants more credit.
+A slow reader therefore never blocks the connection, and its backlog stays in the node's event log.
 """
 
 from __future__ import annotations
@@ -24,23 +23,23 @@ if TYPE_CHECKING:
 
 
 class StreamFeed:
-    """See `streams.Feed`. Made by `open_stream_feed`."""
+    """An event feed that is multiplexed on a stream connection."""
 
     def __init__(self, connection: StreamConnection, clock: Clock, endpoint: str) -> None:
-        """Raises `NotSent`: the connection is over."""
+        """Register the feed on the connection, or raise `NotSent` if the connection is closed."""
         self.revision: int = 0
         self._connection = connection
         self._clock = clock
         self._endpoint = endpoint
         self._number = connection.listen(self)
         self._events: list[dict[str, Any]] = []
-        self._told = 0  # up to which revision the node has said everything
-        self._taken = 0  # events, since the node was given room for the last time
+        self._told = 0
+        self._taken = 0  # events read since the last credit
         self._end: Exception | None = None
         self._heard = asyncio.Event()
 
     async def begin(self, prefix: str, after: int | None, seconds: float) -> None:
-        """Return when the node has said after which revision it begins."""
+        """Start the watch and wait until the node reports its starting revision."""
         window = stream_wire.EVENTS_WINDOW_MAX
         try:
             self._connection.say([stream_wire.WATCH, self._number, prefix, after, window])
@@ -50,7 +49,8 @@ class StreamFeed:
             raise
 
     async def read(self, seconds: float) -> list[Record]:
-        # By halves, so that there is always room while somebody waits here, and few words are made of it.
+        # Grant credit half a window at a time: the node never runs out while the reader waits, and few messages are needed.
+        """Return the next batch of events, and grant the node credit for those already consumed."""
         if self._taken >= stream_wire.EVENTS_WINDOW_MAX // 2:
             self._connection.say([stream_wire.EVENTS, self._number, self._taken])
             self._taken = 0
@@ -62,13 +62,14 @@ class StreamFeed:
         try:
             return [record_of(each) for each in events]
         except (ValueError, LookupError, TypeError) as error:
-            raise NoAnswer(f"{self._endpoint}: an event that cannot be read") from error
+            raise NoAnswer(f"{self._endpoint} sent an event that cannot be read") from error
 
     def close(self) -> None:
+        """Cancel the watch on the node, leaving the connection open."""
         self._connection.listen_no_more(self._number)
 
     def hear(self, entry: Entry | None) -> None:
-        """What the node says of this watch; None: the connection is over."""
+        """Handle a message for this watch, or None when the connection has closed."""
         if entry is None:
             self._end = NoAnswer(f"the stream to {self._endpoint} ended")
         elif entry[0] == stream_wire.WATCH:
@@ -82,7 +83,7 @@ class StreamFeed:
         self._heard.set()
 
     async def _next(self, seconds: float) -> None:
-        """Return when something more is said. Raises `NoAnswer`, `Refused`: it is over."""
+        """Wait for the next watch message; raise `NoResponse` or `Refused` if the feed has ended."""
         since = self._clock.now()
         self._heard.clear()
         try:
@@ -91,6 +92,8 @@ class StreamFeed:
                     await self._heard.wait()
         except TimeoutError as error:
             self._connection.waited_in_vain(since)
-            raise NoAnswer(f"{self._endpoint} said nothing for {seconds:.3g} s") from error
+            raise NoAnswer(
+                f"{self._endpoint} sent no event or heartbeat for {seconds:.3g} s"
+            ) from error
         if self._end is not None:
             raise self._end

@@ -1,7 +1,7 @@
-"""Converts plain calls to entries of a frame, and entries of a response to responses of plain calls.
+"""Conversion of typed requests to stream entries, and of stream entries to responses.
 
-Rule: pure, and nothing is checked here. A body that an entry cannot carry exactly (an unknown field, a request for a new session)
-is sent as a plain call, and the node reports what is wrong with it.
+Values are not validated here. A request that its entry cannot represent exactly is sent over plain HTTP, so a field added
+to a request type is never dropped.
 """
 
 from __future__ import annotations
@@ -45,6 +45,10 @@ The last field is sent only when it is set, because older nodes reject the longe
 
 
 def entry_of(request: Request) -> Entry | None:
+    """Return the stream entry `[kind, 0, ...]` for a request, or None if the request needs plain HTTP.
+
+    The connection replaces the 0 with the call number.
+    """
     layout = _LAYOUTS.get(type(request))
     unsent = request_fields(request)
     if layout is None or "session" not in unsent:
@@ -64,6 +68,10 @@ def entry_of(request: Request) -> Entry | None:
 
 
 def answer_of(entry: Entry, request: Request | None, sent_at: float, endpoint: str) -> Answer:
+    """Convert a stream entry to the response that the same request would get over HTTP.
+
+    A malformed entry raises `ValueError`, `LookupError`, `TypeError` or `AttributeError`.
+    """
     if entry[0] == stream_wire.REFUSED:
         return response_from_http(int(entry[2]), dict(entry[3]), sent_at, endpoint)
     return Answer(_ANSWERS[entry[0]](entry, request), sent_at, endpoint)

@@ -1,11 +1,8 @@
-"""The transport of a cluster: a stream to each endpoint in use, and plain calls if no stream is possible.
+"""The default cluster transport: one WebSocket stream for each endpoint in use, with plain HTTP as the fallback.
 
-Rules:
-* As in `http.py`, nothing is retried here, and one attempt ends as an `Answer`, `NotSent` or `NoAnswer`.
-* If a stream breaks, its requests end as `NoAnswer`. The client then sends them again through another endpoint, under the same
-  request ids, and watches continue there after their last revision.
-* If a node answers but opens no stream (an old node, a proxy in between), plain calls are used, and a stream is tried again
-  later.
+When a stream breaks, its requests raise `NoResponse`. The client retries them elsewhere under the same request ids, and
+watches resume after their last revision. If an old node or a proxy refuses the stream, HTTP is used and the stream is
+retried later.
 """
 
 from __future__ import annotations
@@ -38,21 +35,21 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 TRY_AGAIN_SECONDS: Final = 60.0
-"""After a stream was refused as such. Nodes are upgraded and proxies changed in hours; an attempt costs one request."""
+"""How long to use plain HTTP after a node or proxy refused the WebSocket upgrade."""
 TRY_AGAIN_SOON_SECONDS: Final = 5.0
-"""After one that just did not come about: the node may be starting, stopping, or busy."""
+"""How long to use plain HTTP after a transient failure to open a stream."""
 
 
 class StreamTransport:
-    """Make it, use it and close it on one event loop."""
+    """A transport that multiplexes requests over WebSocket streams. It belongs to one event loop."""
 
     def __init__(self, plain: HttpTransport, clock: Clock) -> None:
         self._plain = plain
         self._clock = clock
         self.connections: dict[str, StreamConnection] = {}
-        """The connection to each endpoint. Those are used directly: see `Requester.send`."""
+        """The open stream connections by endpoint. The fast path (`Requester.send`) uses them directly."""
         self._retired: set[StreamConnection] = set()
-        """Those on which only answers are awaited."""
+        """The connections that take no new requests and close after their last response."""
         self._ending: set[asyncio.Task[None]] = set()
         self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
         self._refused_until: dict[str, float] = {}
@@ -63,7 +60,10 @@ class StreamTransport:
     def attempt(
         self, endpoint: str, request: Request, *, seconds: float
     ) -> Coroutine[Any, Any, Answer]:
-        """See `http.Transport`. Where a connection is open, its own coroutine is handed out: one frame less to wait in."""
+        """Send one request over the stream if possible, and otherwise over HTTP.
+
+        Returning the connection's own coroutine saves a stack frame for each request.
+        """
         entry = entry_of(request)
         if entry is None:
             return self._plain.attempt(endpoint, request, seconds=seconds)
@@ -75,7 +75,7 @@ class StreamTransport:
     async def _attempt_anew(
         self, endpoint: str, request: Request, entry: Entry, seconds: float
     ) -> Answer:
-        """The same where there is no connection yet."""
+        """Open a stream to the endpoint and send one request, falling back to HTTP."""
         give_up_at = self._clock.now() + seconds
         connection = await self._connection(endpoint, seconds)
         seconds = max(0.0, give_up_at - self._clock.now())
@@ -84,11 +84,13 @@ class StreamTransport:
         return await connection.ask(entry, request, seconds)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+        """Start downloading the event log over HTTP."""
         return await self._plain.open_export(endpoint, after, seconds=seconds)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> Feed:
+        """Open an event feed on the stream, falling back to server-sent events."""
         connection = self.connections.get(endpoint) or await self._connection(endpoint, seconds)
         if connection is None or not connection.may_watch:
             return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
@@ -97,19 +99,19 @@ class StreamTransport:
         return feed
 
     def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        """See `http.Telling`."""
+        """Register a callback for pushed notifications about a session."""
         self._told[session] = told
 
     def tell_no_more(self, session: str) -> None:
-        """See `http.Telling`."""
+        """Remove the push callback of a session."""
         self._told.pop(session, None)
 
     def steer(self, endpoints: Endpoints) -> None:
-        """See `http.Steering`."""
+        """Start redirecting `endpoints` to the leader that the nodes report."""
         self._moves.steer(endpoints)
 
     async def aclose(self) -> None:
-        """Close every connection."""
+        """Close all streams and HTTP connections."""
         self._is_closed = True
         await self._moves.aclose()
         opening = list(self._opening.values())
@@ -121,7 +123,7 @@ class StreamTransport:
         await self._plain.aclose()
 
     async def _connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
-        """The connection to an endpoint, opened once for however many ask. None: it has no stream. Raises `NotSent`."""
+        """Open one stream for all concurrent callers; return None if the endpoint offers none, or raise `NotSent`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         if self._clock.now() < self._refused_until.get(endpoint, 0.0):
@@ -133,7 +135,7 @@ class StreamTransport:
             )
             self._opening[endpoint] = opening
             opening.add_done_callback(lambda task: self._opened(endpoint, task))
-        # Whoever is cancelled, or has less time, leaves the opening to the others.
+        # A caller's cancellation or timeout must not cancel the shared connection attempt.
         await asyncio.wait({opening}, timeout=seconds)
         if not opening.done():
             raise NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")
@@ -145,7 +147,7 @@ class StreamTransport:
     def _opened(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
         self._opening.pop(endpoint, None)
         if task.cancelled() or task.exception() is not None:
-            return  # whoever waits for it is told
+            return  # the waiting callers get the error from the task
         connection = task.result()
         if isinstance(connection, float):
             self._refused_until[endpoint] = self._clock.now() + connection
@@ -154,13 +156,13 @@ class StreamTransport:
             connection.on_closed = lambda: self._closed(endpoint, connection)
 
     async def _can_stream(self, endpoint: str) -> bool:
-        """Raises `NotSent`."""
+        """Open a stream to the endpoint if necessary and return whether one is open; may raise `NotSent`."""
         if endpoint not in self.connections:
             await self._connection(endpoint, CONNECT_SECONDS_MAX)
         return endpoint in self.connections
 
     def _leave(self, endpoint: str) -> None:
-        """No call goes there any more. Watches stay where they are, and what is pushed there."""
+        """Retire the connection to the previous endpoint, unless it still carries watches."""
         connection = self.connections.get(endpoint)
         if connection is not None and connection.is_watched:
             return
@@ -181,7 +183,7 @@ class StreamTransport:
             ending.add_done_callback(self._ending.discard)
 
     async def _connect(self, endpoint: str) -> StreamConnection | float:
-        """The connection, or for how many seconds plain calls have to do. Raises `NotSent`."""
+        """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
         try:
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
                 return await StreamConnection.open(
@@ -197,11 +199,11 @@ class StreamTransport:
         except UNREACHED as error:
             raise not_sent(endpoint, error) from error
         except TimeoutError:
-            # A machine that is switched off, or a proxy that keeps the upgrade to itself: a plain call tells them apart.
-            log.info("no stream to %s in time; going on with plain calls", endpoint)
+            # Either the host is down or a proxy swallowed the upgrade. An HTTP request distinguishes the two.
+            log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
             return TRY_AGAIN_SECONDS
         except (aiohttp.ClientError, OSError, ValueError, NoAnswer) as error:
-            log.info("no stream to %s (%s); going on with plain calls", endpoint, error)
+            log.info("cannot open a stream to %s (%s); falling back to plain HTTP", endpoint, error)
             is_refused = isinstance(error, ValueError) or (
                 isinstance(error, aiohttp.WSServerHandshakeError) and error.status < 500
             )

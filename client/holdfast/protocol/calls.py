@@ -1,7 +1,6 @@
-"""Every call that changes something: its body, the operation that it becomes, and the response to a success.
+"""The calls that change the lock table: each request type, its table operation, and its response.
 
-Rule: one entry for each call, for all that serve it: a node of a cluster over HTTP, and the table in a program's own process
-(`holdfast.stores.memory.store`). Pure. The node checks the rights of the caller.
+Cluster nodes and the stores share these definitions. The module does no I/O and checks no permissions.
 """
 
 from __future__ import annotations
@@ -43,7 +42,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """`operation(body, new_session, limits)` raises `Problem`; `answer(outcome)` is for an outcome of type `success`."""
+    """The definition of one API call that changes the lock table.
+
+    Attributes:
+        body: The request type.
+        operation: Validates a request and builds its table operation, or raises `Problem`.
+        success: The outcome type that means success.
+        answer: Builds the response from a successful outcome.
+        status: The status that the HTTP server sends on success.
+    """
 
     body: type[msgspec.Struct]
     operation: Callable[[Any, Callable[[], str], Limits], Operation]
@@ -55,7 +62,7 @@ class Call:
 def _of_body(
     operation: Callable[[Any], Operation],
 ) -> Callable[[Any, Callable[[], str], Limits], Operation]:
-    """For a call that needs nothing but its body."""
+    """Adapt an operation builder that takes only the request body to the signature of `Call.operation`."""
     return lambda body, _new_session, _limits: operation(body)
 
 
@@ -129,7 +136,10 @@ CALLS: Final[Mapping[str, Call]] = {PATHS[body]: call for body, call in CALLS_BY
 
 
 def check_field_types(request: Request) -> Request:
-    """A body that is there as a mapping, checked as one that came over a wire. Raises `Problem` that names the field."""
+    """Return a type-checked copy of a request, or raise a `Problem` that names the invalid field.
+
+    Struct constructors check no types, and a request to a store passes through no decoder.
+    """
     try:
         return msgspec.convert(request_fields(request), type(request))
     except msgspec.ValidationError as error:
@@ -137,13 +147,17 @@ def check_field_types(request: Request) -> Request:
 
 
 def problem_of(outcome: Outcome, session_ref: Callable[[str], str]) -> Problem:
-    """The problem for an outcome that is not a success."""
+    """Convert an unsuccessful table outcome to the error response for the caller."""
     if isinstance(outcome, Refused):
         return of_refusal(outcome, session_ref)
     if isinstance(outcome, Withdrawn):
-        detail = "this node was cut off from the leader while the caller waited; nothing was acquired; ask again"
+        detail = "this node was cut off from the leader during the wait; the lock was not acquired; retry"
         return Problem(Code.NO_LEADER, detail)
     if isinstance(outcome, Detached):
-        detail = "another caller asked again under the same request id and waits now in place of this one"
+        detail = (
+            "a retry with the same request id superseded this waiting request; use its response"
+        )
         return Problem(Code.UNKNOWN_OUTCOME, detail)
-    raise TypeError(f"a call was answered with {type(outcome).__name__}")
+    raise TypeError(
+        f"cannot build an error response from the unexpected outcome {type(outcome).__name__}"
+    )

@@ -1,1 +1,1 @@
-"""Sessions and their holds: opened, renewed, watched and ended in the background of a client."""
+"""Client sessions: opening, lease renewal, tracking of held locks, and closing."""

@@ -1,4 +1,4 @@
-"""What a caller has acquired by name, so that `release_lock(key)` releases the right hold from any thread or task.
+"""Per-caller records of `acquire_lock` calls, which let `release_lock(key)` pick the right hold.
 
 Programs acquire a lock in one thread and release it in another: a web framework runs both halves of a dependency on a pool, and
 each line of a prompt is a task of its own. So `release_lock(key)` releases the client's hold, whichever thread or task acquired
@@ -8,7 +8,7 @@ it. One exception keeps two workers apart:
     time 1  thread B requests k and is refused, because A holds it
     time 2  B runs its `finally: release_lock(k)`; A must not lose its lock by that
 
-Rule: a caller that has requested a key itself releases only the result of its own request. That is stored in the context of the
+A caller that has requested a key itself releases only the result of its own request. That is stored in the context of the
 caller (`contextvars`) and not by thread, because the threads of a pool work for one caller after the other. Only the latest keys
 are stored.
 """
@@ -19,12 +19,11 @@ import contextvars
 from typing import Final
 
 REMEMBERED_MAX: Final = 128
-"""Keys that one context is remembered to have asked for; it is cut to half of that at once."""
+"""The maximum number of acquire records in one context. On overflow, the older half is dropped."""
 
 
 class Asked:
-    """One call of `acquire_lock`, and those before it. `client`: the number of the client that was asked; `token`: what came of it;
-    None: nothing (yet)."""
+    """A record of one `acquire_lock` call, linked to the earlier ones. `token` is None unless the lock was granted."""
 
     __slots__ = ("_before", "_count", "client", "key", "token")
 
@@ -51,14 +50,14 @@ _latest: Final[contextvars.ContextVar[Asked | None]] = contextvars.ContextVar(
 
 
 def ask(client: int, key: str) -> Asked:
-    """Remember, in the present context, that it asks for `key`."""
+    """Record in the current context that the caller requests `key`."""
     asked = Asked(client, key, _latest.get())
     _latest.set(asked)
     return asked
 
 
 def asked_for(client: int, key: str) -> Asked | None:
-    """The last time that the present context, or one that it comes from, asked for `key`; None: it did not."""
+    """Return the latest acquire record for `key` in the current or an inherited context, or None."""
     each = _latest.get()
     while each is not None and not (each.key == key and each.client == client):
         each = each._before

@@ -1,7 +1,7 @@
-"""Which task or thread of this client holds which lock, and which of them may release it by its key.
+"""Bookkeeping of which task or thread holds which lock of a client.
 
-Rule: bookkeeping only. A holder is an object (a task, or an object that represents a thread) and is compared by identity. Nothing
-here sends a request, and nothing decides whether a hold is still valid; the grant does.
+A holder is a task or an object that stands for a thread, compared by identity. A manual hold comes from `acquire_lock`
+instead of a `with` block. This module sends no requests; the grant decides whether a hold is still valid.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 LOST_REMEMBERED_MAX: Final = 100
-"""Lost locks whose holders have not released them yet."""
+"""The maximum number of loss reasons kept for later `release_lock` calls."""
 
 NAMED_MAX: Final = 3
-"""Locks that one line of the log names."""
+"""The maximum number of locks listed in one log message."""
 
 NOT_HELD: Final = "this client does not hold it: it was released already, or never acquired"
-NOT_OF_A_CHILD: Final = "this process has not got it, and a child has none of its parent's locks"
+NOT_OF_A_CHILD: Final = (
+    "this process does not hold the lock; a forked child has none of its parent's locks"
+)
 
 _numbers: Final = itertools.count(1)
 
@@ -40,29 +42,29 @@ _numbers: Final = itertools.count(1)
 _ended: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Holds, set[object]]]] = (
     weakref.WeakKeyDictionary()
 )
-"""Holders that have ended in this turn of a loop."""
+"""The tasks and threads that finished during the current iteration of each event loop."""
 
 
 class Holds:
-    """The holds of one client, by key."""
+    """The locks that one client holds, indexed by key."""
 
     def __init__(self) -> None:
         self.client: Final = next(_numbers)
-        """Represents the client in the contexts of its callers."""
+        """The number that identifies this client in acquire records."""
         # Several tasks can have shared holds of one key: by key, then by token.
         self._by_key: dict[str, dict[int, Grant]] = {}
         self.counts: Final[dict[object, int]] = {}
-        """How many holds each holder has that has any."""
+        """The number of holds of each task or thread that has any."""
         self._plain: set[int] = set()  # tokens of grants from `acquire_lock`
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
-        self._lost: dict[str, str] = {}  # why, by key
+        self._lost: dict[str, str] = {}  # loss reasons by key
 
     def __len__(self) -> int:
-        """How many keys are held."""
+        """Return the number of held keys."""
         return len(self._by_key)
 
     def add(self, grant: Grant) -> None:
-        """The grant is held."""
+        """Register a newly granted hold."""
         holder, token, counts, by_key = grant._holder, grant.token, self.counts, self._by_key
         counts[holder] = counts.get(holder, 0) + 1
         for key in grant.keys:
@@ -72,7 +74,7 @@ class Holds:
                 by_key[key] = {token: grant}
 
     def mark_plain(self, grant: Grant) -> None:
-        """It comes from `acquire_lock`, so it may be released by its key."""
+        """Mark a grant as acquired by `acquire_lock`, so that it can be released by key."""
         self._plain.add(grant.token)
         if self._lost:
             self._lost.pop(grant.key, None)
@@ -83,12 +85,12 @@ class Holds:
             holder.add_done_callback(self.report_forgotten)
 
     def plain_grants(self) -> list[Grant]:
-        """The holds that come from `acquire_lock`."""
+        """Return the valid grants that were acquired by `acquire_lock`."""
         held = [grant for on_key in self._by_key.values() for grant in on_key.values()]
         return [each for each in held if each.token in self._plain and each.remaining() > 0.0]
 
     def at_work(self, closing: threading.Thread) -> list[Grant]:
-        """The holds of threads that still run, but for those of `closing`."""
+        """Return the grants of all running threads except `closing`."""
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = {each for each in threading.enumerate() if each is not closing}
         held = {grant.token: grant for on_key in self._by_key.values() for grant in on_key.values()}
@@ -102,13 +104,14 @@ class Holds:
                     grant.mark_failed()
 
     def are_plain(self, tokens: Collection[int]) -> bool:
-        """Whether all of them come from `acquire_lock`, and none from a block that may have ended."""
+        """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""
         return self._plain.issuperset(tokens)
 
     def report_forgotten(self, holder: object) -> None:
-        """A task or thread has ended, and may have meant to release what it holds. On the event loop of the client. Those that end
-        together are reported together, whichever client they used: a program that is stopped with ten thousand locks logs one
-        line."""
+        """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
+
+        Holders that finish in the same loop iteration share one warning, across all clients.
+        """
         loop = asyncio.get_running_loop()
         ended = _ended.get(loop)
         if ended is None:
@@ -117,8 +120,10 @@ class Holds:
         ended.setdefault(self, set()).add(holder)
 
     def plain(self, key: str, holder: object) -> Grant | None:
-        """The grant of `holder`, or of the present context, from `acquire_lock`; None: there is none. From any thread: others
-        change the holds of the key meanwhile, so this reads a copy that is made in one step."""
+        """Return the `acquire_lock` grant of `holder` or of the current context for a key, or None.
+
+        Safe from any thread, because it reads an atomic copy of the key's holds.
+        """
         found = self._by_key.get(key)
         if found is None:
             return None
@@ -131,7 +136,7 @@ class Holds:
         return next((each for each in self._plain_on(key) if each.token == asked.token), None)
 
     def to_release(self, key: str | Grant, holder: object) -> Grant | str:
-        """What `release_lock(key)` of `holder` releases in the present context (see `named.py`), or why there is nothing."""
+        """Return the grant that the caller's `release_lock(key)` should release, or the reason why there is none."""
         if not isinstance(key, Grant):
             own = self.plain(key, holder)
             return self._of_others(key) if own is None else own
@@ -143,13 +148,13 @@ class Holds:
             return held[0]
         if held:
             return (
-                f"{name_of(held[0]._holder)} got it, and the caller, who asked for it as well, did not; to give back what "
-                "another one got, call release_lock with its grant"
+                f"{name_of(held[0]._holder)} holds the lock, and the caller's own acquire does not; to release "
+                "another caller's lock, call release_lock with its grant"
             )
         for grant in list(self._by_key.get(key, {}).values()):
             return (
-                f"a block of {name_of(grant._holder)} holds it, and gives it back when it is left; what `lock.acquire()` got, "
-                "release_lock takes by its grant"
+                f"a block of {name_of(grant._holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
+                "pass the grant to release_lock"
             )
         lost = self._lost.pop(key, None)
         return NOT_HELD if lost is None else f"it was lost: {lost}"
@@ -164,7 +169,7 @@ class Holds:
         return [each for each in list(found.values()) if each.token in self._plain]
 
     def forget(self, grant: Grant) -> bool:
-        """Remove the grant. False: it was not here."""
+        """Unregister a grant and return whether it was registered."""
         token, by_key = grant.token, self._by_key
         if token in self._plain:
             self._plain.discard(token)
@@ -194,7 +199,7 @@ class Holds:
     def re_entered(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> Grant | None:
-        """The valid grant of `holder` for exactly these `keys` and this mode, entered once more; None: there is none."""
+        """Re-enter and return the holder's valid grant that covers these keys in the same mode, or return None."""
         for grant in self._of(keys[0], holder):
             is_alike = (grant.mode, grant.limit) == (options.mode, options.limit)
             if is_alike and set(keys) <= set(grant.keys):
@@ -205,8 +210,7 @@ class Holds:
     def refuse_reentry(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, owner: str | None
     ) -> None:
-        """The same holder would wait for itself: raises `NotAcquired`, as held, at once. Shared beside shared is for the cluster to
-        judge."""
+        """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
         for key in keys:
             for grant in self._of(key, holder):
                 if grant.mode == options.mode == "shared":
@@ -237,7 +241,7 @@ def _report_ended(loop: asyncio.AbstractEventLoop) -> None:
     others = len({grant._holder for grant in held}) - 1
     log.warning(
         "%s%s has ended and still holds %s, renewed until release_lock(%r) is called or the client is closed; "
-        "`with client.lock(...)` gives back by itself",
+        "`with client.lock(...)` releases automatically",
         name_of(first._holder),
         f", like {others:,} more," if others else "",
         some_of(held),
@@ -246,20 +250,23 @@ def _report_ended(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def report_nothing_released(key: str | Grant, reason: str) -> None:
-    """Why `release_lock` returns False. On the thread that called it: a handler of signals may have interrupted a logger there."""
+    """Log why `release_lock` returns False.
+
+    Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
+    """
     told = "a grant" if isinstance(key, Grant) else repr(key)
     log.warning("release_lock(%s) has released nothing: %s", told, reason)
 
 
 def some_of(grants: Sequence[Grant]) -> str:
-    """For a person who reads the log of this program: the first few, and how many more there are."""
+    """Format the first few grants and a count of the rest for a log message."""
     named = ", ".join(f"{grant.key!r} (token {grant.token})" for grant in grants[:NAMED_MAX])
     more = len(grants) - NAMED_MAX
     return f"{named} and {more:,} more" if more > 0 else named
 
 
 def name_of(holder: object) -> str:
-    """For a person who reads the log of this program."""
+    """Format the name of a task or thread for a log message."""
     if isinstance(holder, asyncio.Task):
         return f"task {holder.get_name()!r}"
     return f"thread {getattr(holder, 'name', '?')!r}"

@@ -1,4 +1,4 @@
-"""For how long a client may rely on its session, and for how long a hold may be renewed.
+"""Lease deadlines, hold time limits and request ids of a session.
 
 Pure: no clock, no I/O; every instant is passed in.
 
@@ -21,22 +21,22 @@ from enum import Enum
 from typing import Final
 
 MARGIN_FRACTION: Final = 0.01
-"""1 %: a hundred times what a healthy quartz drifts, and what a slewed one may."""
+"""The fraction of a lease reserved for clock drift; a hundred times the drift of a healthy clock."""
 MARGIN_SECONDS: Final = 0.010
-"""10 ms: the cluster counts whole milliseconds, and a thread needs time to act on what it has read."""
+"""The fixed safety margin of a lease, for millisecond rounding and thread scheduling."""
 RENEW_FRACTION: Final = 1 / 3
-"""Renew after a third of the TTL: an election fits twice into what is left."""
+"""The fraction of the TTL after which a lease is renewed, which leaves time for two leader elections."""
 RISK_FRACTION: Final = 1 / 3
-"""With a third of the TTL left, renewal has been failing for a third: time to warn."""
+"""The remaining fraction of the TTL at which holders are warned that renewal is failing."""
 
 
 def deadline_after(sent_at: float, remaining: float) -> float:
-    """The instant up to which the client can rely on a response to a request that was sent at `sent_at`."""
+    """Return the time until which a lease is certain, given a request's send time and the reported remainder."""
     return sent_at + remaining * (1 - MARGIN_FRACTION) - MARGIN_SECONDS
 
 
 class Phase(Enum):
-    """Where a lease stands."""
+    """The health of a lease: good, at risk or ended."""
 
     GOOD = "good"
     AT_RISK = "at_risk"
@@ -45,45 +45,45 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class Lease:
-    """The lease of one session, as far as its client may rely on it. The deadline only ever moves later."""
+    """The client's conservative view of a session's lease. Its deadline only moves later."""
 
     ttl: float
     renewed_at: float
     deadline: float
     renewals_failed: int = 0
-    """Attempts to renew that failed since the last one that was acknowledged."""
+    """The number of failed renewal attempts since the last successful one."""
 
     @classmethod
     def opened(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
-        """The lease of a session whose opening was acknowledged."""
+        """Create the lease of a newly opened session."""
         return cls(ttl, renewed_at=sent_at, deadline=deadline_after(sent_at, remaining))
 
     def renewed(self, sent_at: float, remaining: float) -> None:
-        """A renewal sent at `sent_at` was acknowledged."""
+        """Record the success of a renewal that was sent at `sent_at`."""
         self.renewed_at = max(self.renewed_at, sent_at)
         self.renewals_failed = 0
         self.seen(sent_at, remaining)
 
     def seen(self, sent_at: float, remaining: float) -> None:
-        """Any response with the time that the session has left."""
+        """Extend the deadline from any response that reports the session's remaining time."""
         deadline = deadline_after(sent_at, remaining)
         if deadline > self.deadline:
             self.deadline = deadline
 
     def remaining(self, now: float) -> float:
-        """Seconds for which the session is certainly alive; 0.0 if that is uncertain."""
+        """Return the seconds for which the session is certainly alive, or 0.0."""
         return max(0.0, self.deadline - now)
 
     def renew_at(self) -> float:
-        """When the next renewal is due."""
+        """Return the time at which the next renewal is due."""
         return self.renewed_at + self.ttl * RENEW_FRACTION
 
     def risk_at(self) -> float:
-        """When the holders ought to be warned, should no renewal succeed until then."""
+        """Return the time at which to warn the holders unless a renewal succeeds first."""
         return self.deadline - self.ttl * RISK_FRACTION
 
     def phase(self, now: float) -> Phase:
-        """Good, at risk, or ended."""
+        """Return whether the lease is good, at risk or ended at `now`."""
         if now >= self.deadline:
             return Phase.ENDED
         return Phase.AT_RISK if now >= self.risk_at() else Phase.GOOD
@@ -91,9 +91,10 @@ class Lease:
 
 @dataclass(slots=True)
 class Bound:
-    """How long one hold may last, however well its session is renewed: a worker that hangs keeps no lock for ever.
+    """The time limits of one hold, which stop a hung worker from keeping a lock through renewals.
 
-    `max_hold`: seconds in all. `progress_within`: seconds from one sign of progress to the next. Infinity: no such bound.
+    `max_hold` limits the total seconds, and `progress_within` the seconds between progress reports. Infinity disables a
+    limit.
     """
 
     granted_at: float
@@ -105,43 +106,43 @@ class Bound:
         self.progressed_at = self.granted_at
 
     def progressed(self, now: float) -> None:
-        """The worker has made progress. One assignment, so that any thread may call it."""
+        """Record a progress report. This single assignment is safe from any thread."""
         self.progressed_at = now
 
     def ends_at(self) -> float:
-        """When the hold ends for its client. Only moves later."""
+        """Return the time at which the hold exceeds a limit. It only moves later."""
         return min(self.granted_at + self.max_hold, self.progressed_at + self.progress_within)
 
     def risk_at(self, ttl: float) -> float:
-        """When to warn: as long before the end as a failing renewal warns, or sooner where the bound itself is short."""
+        """Return the time at which to warn the holder: a third of the shortest limit or TTL before the end."""
         return self.ends_at() - min(ttl, self.max_hold, self.progress_within) * RISK_FRACTION
 
     def is_out_of_time(self, now: float) -> bool:
-        """Whether it is `max_hold` that has passed, rather than `progress_within`."""
+        """Return whether the hold has exceeded `max_hold`."""
         return now >= self.granted_at + self.max_hold
 
 
 @dataclass(slots=True)
 class RequestIds:
-    """The request ids of one session's acquires: 1, 2, 3, ..., and up to which of them all are settled (acknowledged).
+    """Allocates the acquire request ids of a session, and tracks which are settled.
 
-    An id is settled when this client will never ask under it again: its outcome is known, or its withdrawal was acknowledged. The
-    cluster forgets settled outcomes, and never executes a settled id, however late an old packet arrives.
+    An id is settled once the client will never resend it: its outcome is known or its cancellation was acknowledged. The
+    cluster forgets settled outcomes and never executes a settled id, however late a packet arrives.
     """
 
     last: int = 0
     open: deque[int] = field(default_factory=deque)
-    """From the oldest one that is not settled on."""
+    """The allocated request ids, starting at the oldest unsettled one."""
     _done: set[int] = field(default_factory=set)
 
     def take(self) -> int:
-        """A new id."""
+        """Allocate the next request id."""
         self.last = request_id = self.last + 1
         self.open.append(request_id)
         return request_id
 
     def settle(self, request_id: int) -> None:
-        """This id will not be used again."""
+        """Record that a request id will never be sent again."""
         unsettled, done = self.open, self._done
         if not unsettled or unsettled[0] != request_id:
             done.add(request_id)
@@ -151,15 +152,15 @@ class RequestIds:
             done.remove(unsettled.popleft())
 
     def unsettled(self) -> list[int]:
-        """Those that may still be repeated, or withdrawn."""
+        """Return the request ids that may still be retried or cancelled."""
         return [each for each in self.open if each not in self._done]
 
     @property
     def settled(self) -> int:
-        """Every id at or below this one is settled."""
+        """The highest request id up to which all ids are settled."""
         return self.open[0] - 1 if self.open else self.last
 
     @property
     def spread(self) -> int:
-        """How many outcomes the cluster has to store because of the oldest unsettled id."""
+        """The number of outcomes that the cluster must retain, counted from the oldest unsettled request id."""
         return self.last - self.settled

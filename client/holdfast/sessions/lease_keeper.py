@@ -1,8 +1,7 @@
-"""Renews the lease of a session, and watches it and the bounds of its holds.
+"""Background tasks that renew a session's lease and enforce its deadlines.
 
-Rule: the tasks are separate, so that a renewal that hangs cannot hide the end of the lease. The renewer asks again after a third of
-the TTL. The watcher looks at the clock alone: it warns the holders, and ends the session at the deadline. A hold with a bound
-(`lease.Bound`) has a watcher of its own.
+Renewal and monitoring are separate tasks, so a hung renewal cannot hide an expiry. The monitor uses only the clock: it
+warns holders and ends the session at the deadline. Each hold with a time limit has its own monitor.
 """
 
 from __future__ import annotations
@@ -31,39 +30,43 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 RENEW_ATTEMPT_FRACTION: Final = 1 / 6
-"""Of the TTL: at least four attempts fit between the first renewal (a third) and the deadline."""
+"""The timeout of one renewal attempt as a fraction of the TTL, so that four attempts fit before expiry."""
 RENEW_ATTEMPT_SECONDS_MAX: Final = 5.0
-"""With a long TTL there is still no reason to look at one silent node for longer."""
+"""The maximum timeout of one renewal attempt, however long the TTL is."""
 RETRY_FRACTION: Final = 1 / 20
-"""Of the TTL: the pause after a refusal that may pass."""
+"""The backoff after a temporary refusal, as a fraction of the TTL."""
 
 
 class SessionPort(Protocol):
-    """A session, as its parts use it."""
+    """The part of a session that its background tasks use."""
 
     ended: asyncio.Future[str]
 
     @property
-    def id(self) -> str: ...
+    def id(self) -> str:
+        """The session's id at the cluster."""
 
     def end(self, reason: str, *, code: LossCode = ..., close: bool = True) -> None:
-        """End it locally. `close`: close it at the cluster too."""
+        """End the session locally, and with `close` also at the cluster."""
 
     def run_out(self) -> None:
-        """The lease is over."""
+        """End the session because its lease has expired on the client's clock."""
 
     def end_if_gone(self, answer: Answer) -> None:
-        """End it locally if the cluster says that it has ended."""
+        """End the session locally if the response says that the cluster has ended it."""
 
     def end_if_idle(self) -> None:
-        """End it if it was retired and has nothing left to do."""
+        """End a retired session that has no holds or open requests."""
 
     def forced(self, token: int) -> None:
-        """An operator ended the hold `token`."""
+        """Handle an operator's forced release of the hold with this token."""
 
 
 class LeaseKeeper:
-    """`holds`: the grants of the session by token. `on_renewed`: called at each renewal with the seconds that were left."""
+    """Renews one session's lease and warns its holders before an expiry.
+
+    `holds` maps tokens to the session's grants. `on_renewed` gets the seconds that remained at each renewal.
+    """
 
     def __init__(
         self,
@@ -75,9 +78,9 @@ class LeaseKeeper:
     ) -> None:
         self.lease = lease
         self.is_at_risk: bool = False
-        """The holders have been warned since the last renewal."""
+        """Whether the holders have been warned since the last successful renewal."""
         self.last_failure: str = ""
-        """Why the last renewal failed."""
+        """The error message of the last failed renewal."""
         self._session = session
         self._requester = requester
         self._clock = requester.clock
@@ -87,7 +90,7 @@ class LeaseKeeper:
         self._is_resting = False
 
     def begin(self, chores: Chores, callbacks: Chores) -> None:
-        """On the running event loop. `chores`: end with the session. `callbacks`: outlives it."""
+        """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
         self._chores, self._callbacks = chores, callbacks
         self._renewer = chores.spawn(self._renew(is_due=False), "renew")
         chores.spawn(self._watch(), "watch")
@@ -95,19 +98,19 @@ class LeaseKeeper:
             self.watch_bound(grant)
 
     def renew_now(self) -> None:
-        """Renew before it is due, if something is held."""
+        """Renew the lease ahead of schedule if the session holds a lock."""
         if self._is_resting and self._renewer is not None and self._holds:
             self._is_resting = False
             self._renewer.cancel()
             self._renewer = self._chores.spawn(self._renew(is_due=True), "renew")
 
     def watch_bound(self, grant: Grant) -> None:
-        """End the session when the bound of `grant` has passed, if it has one."""
+        """Start a task that ends the session when the grant exceeds its time limit, if it has one."""
         if grant._bound is not None:
             self._chores.spawn(self._watch_bound(grant, grant._bound), "bound")
 
     def warn(self, grant: Grant) -> None:
-        """Tell the holder that the lock may soon be lost."""
+        """Call the grant's `on_at_risk` callbacks."""
         self._callbacks.call(grant._hooks.on_at_risk, grant, grant.remaining())
 
     async def _rest(self) -> None:
@@ -123,7 +126,7 @@ class LeaseKeeper:
             await self._rest()
         while True:
             if any(loss_of(each._bound, clock.now()) for each in self._holds.values()):
-                return  # the event loop stood still, and the watcher of the bound has not run yet
+                return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
                 conclusion = await self._requester.ask(
                     request,
@@ -131,8 +134,8 @@ class LeaseKeeper:
                     attempt_seconds=seconds,
                     on_failure=self._renewal_failed,
                 )
-            except HoldfastError as error:  # unreachable here: the watcher ends the asking
-                log.warning("renewal: %s", error)
+            except HoldfastError as error:  # not expected: the monitor cancels the retries
+                log.warning("lease renewal failed, retrying: %s", error)
                 continue
             answer = conclusion.answer
             if answer.code is None:
@@ -148,7 +151,7 @@ class LeaseKeeper:
             if session.ended.done():
                 return
             self._renewal_failed(str(refusal(answer)))
-            log.warning("renewal: %s", refusal(answer))
+            log.warning("lease renewal failed, retrying: %s", refusal(answer))
             await try_elsewhere(self._requester, answer, lease.ttl)
 
     def _renewal_failed(self, told: str) -> None:
@@ -171,7 +174,7 @@ class LeaseKeeper:
             await self._clock.sleep_until(self.lease.deadline)
 
     async def _watch_bound(self, grant: Grant, bound: Bound) -> None:
-        """The session is this hold's own, so it ends with the bound. Progress only moves the bound later: look again then."""
+        """Warn the holder and end its dedicated session at the hold's time limit, which progress may postpone."""
         warned_for = -math.inf
         while True:
             now = self._clock.now()
@@ -190,12 +193,14 @@ class LeaseKeeper:
 
 
 def remaining_of(answer: Answer) -> float:
-    """Seconds that are left of a session, as the cluster said."""
+    """Return the remaining lease that a response reports, in seconds."""
     return int(answer.body["remaining_ms"]) / MS_PER_SECOND
 
 
 async def try_elsewhere(requester: Requester, answer: Answer, ttl: float) -> None:
-    """Pause after a refusal that may pass, such as a limit or a credential that is being changed, and use another node then:
-    until its restart a node uses its older access rules."""
+    """Switch endpoint and sleep after a temporary refusal, such as a rate limit or a credential rotation.
+
+    Another node may accept the request, because each node keeps its old access rules until it restarts.
+    """
     requester.endpoints.failed(answer.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)

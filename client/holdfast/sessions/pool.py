@@ -1,12 +1,9 @@
-"""The sessions of one client: a shared one for most locks, and one for each lock that needs its own.
+"""The sessions of one client: one shared session, and a dedicated one for each lock that needs it.
 
-Rules:
-* The first acquire opens the shared session. Concurrent acquires wait for the same opening, also if the first caller is
-  cancelled.
-* When the event loop has ended, the sessions continue on the next one (`runtime/event_loop.py`), which also finishes open
-  requests.
-* The sessions do not keep their client alive. A client that is dropped without being closed is garbage-collected, and its
-  sessions are closed (`abandon`). Otherwise locks would be renewed that nobody can release.
+* The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
+* When an event loop ends, the sessions and their open requests resume on the next one.
+* Sessions do not keep their client alive. A garbage-collected client closes them; otherwise its locks would be renewed for
+  ever.
 """
 
 from __future__ import annotations
@@ -29,11 +26,11 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 3.0
-"""Closing is a courtesy: without it a session ends by its TTL."""
+"""The timeout for closing a session. A session that is not closed expires after its TTL."""
 
 
 class Sessions:
-    """Opens, shares and closes sessions. Used on one event loop."""
+    """Opens, shares and closes the sessions of one client, on one event loop."""
 
     def __init__(
         self,
@@ -61,24 +58,24 @@ class Sessions:
         self.has_failed: bool = False
         """Whether an exception is closing the client."""
         self.at_work: frozenset[int] = frozenset()
-        """Tokens of holds whose threads go on when the client is closed."""
+        """The tokens of holds whose threads keep running after the client closes."""
         self.at_end: Callable[[], Awaitable[None]] | None = None
-        """Called when all is closed."""
+        """A callback that is awaited after all sessions and connections have closed."""
         self._ending: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def __len__(self) -> int:
-        """How many are open."""
+        """Return the number of open sessions."""
         return len(self._open)
 
     def at_hand(self, now: float) -> Session | None:
-        """The shared session, if nothing has to be waited for."""
+        """Return the shared session if it is usable without waiting, or None."""
         shared = self._shared
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
         return shared if is_ready else None
 
     async def session(self, ttl: float | None) -> Session:
-        """The session for a new acquire: the shared one, made anew if it is over; or, with a `ttl`, one of its own."""
+        """Return the shared session, opening it if necessary, or open a dedicated one if `ttl` is given."""
         if ttl is not None:
             opening = self._chores.spawn(self._open_one(ttl), "open", awaited=True)
             try:
@@ -130,7 +127,7 @@ class Sessions:
         session.ended.add_done_callback(lambda _: self._ended(session))
 
     def resume(self) -> None:
-        """Continue on the running loop: the previous one has ended, and all tasks of the client with it."""
+        """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
         self._loop = asyncio.get_running_loop()
         self._chores = Chores()
         self._opening = None
@@ -147,11 +144,13 @@ class Sessions:
         """Start a background task for which `aclose` waits."""
         self._chores.spawn(work, what)
 
-    # -- the end
+    # -- closing
 
     async def aclose(self) -> None:
-        """Close them all and the connections; limited to `CLOSE_SECONDS` for the cluster and as much for callbacks. It continues
-        if the waiting caller is cancelled."""
+        """Close all sessions and connections, even if the caller is cancelled meanwhile.
+
+        It waits up to `CLOSE_SECONDS` for the cluster, and as long again for callbacks.
+        """
         await asyncio.shield(self._begin_end())
 
     async def _close_all(self) -> None:
@@ -164,7 +163,9 @@ class Sessions:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
                     await self._chores.finish()
             except TimeoutError:
-                log.warning("callbacks or closings were still running when the client was closed")
+                log.warning(
+                    "callbacks or session closes were still running when the client was closed; cancelling them"
+                )
         finally:
             self._chores.cancel()
             await self._requester.transport.aclose()
@@ -172,7 +173,7 @@ class Sessions:
                 await self.at_end()
 
     def abandon(self) -> None:
-        """Their client was dropped without being closed. Called by the garbage collector on any thread, so it never waits."""
+        """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""
         loop = self._loop
         if loop is None or self.is_closed:
             return

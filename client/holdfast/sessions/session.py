@@ -1,15 +1,11 @@
-"""One session: what is acquired through it, what it holds, and how it ends. What it holds ends with it.
+"""One client session: its acquires, its holds and its end, which ends all its holds.
 
-Rules:
-* The deadline counts from the send of an acknowledged request (`lease.py`). `lease_keeper.py` renews the lease, and watches it.
-* A session that has ended is never used again. If nothing was held it is closed at the cluster as well. If something was, it is
-  left to expire there: closing would record the hold as `released`, and the next holder would think that the work is done.
-* A bounded hold (`lease.Bound`) has a session of its own. When the bound passes, the session is treated as that of a worker who
-  died: renewals stop, and the cluster ends it at most one TTL later.
-* An acquire without a known outcome is withdrawn under its request id. That and each release are repeated until the cluster
-  acknowledges them (`unacknowledged.py`).
-
-Not known here: tasks and threads that hold locks (`holds.py`).
+* An ended session is never reused. If it held nothing, it is closed at the cluster. Otherwise it is left to expire, because
+  a close would record its holds as `released`, and the next holder would assume that the work was finished.
+* A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
+* An acquire with an unknown outcome is cancelled by its request id. Cancels and releases are retried until acknowledged.
+* Acquire, release and complete first try the fast path (`Requester.send`). `test_fast_path.py` holds it equal to the
+  general path.
 """
 
 from __future__ import annotations
@@ -59,17 +55,19 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 REQUEST_SPREAD_MAX: Final = 4096
-"""Outcomes that the cluster may have to store because of one long wait; then new acquires get a session of their own. Well below
-what a node allows a session."""
+"""The number of outcomes that one long wait may force the cluster to retain before the session is retired.
+
+It is well below a node's limit for a session.
+"""
 
 ENDED_BY_OPERATOR: Final = "ended by an operator"
 
 DECIDED_CODES: Final = NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD}
-"""Refusals of an acquire by the lock table itself: they apply to every attempt under the request id."""
+"""The error codes with which the lock table itself refuses an acquire; they cover all attempts of the request."""
 
 
 class Session:
-    """An open session and what it holds."""
+    """An open session and the locks that it holds."""
 
     def __init__(
         self,
@@ -82,9 +80,11 @@ class Session:
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
     ) -> None:
-        """`patience`: seconds for one call without a definite answer. `callbacks`: outlives the session. `forget`: takes a grant
-        that is over out of the client's books. `on_renewed`: called at each renewal with the seconds that were left of the
-        lease."""
+        """Wrap a session that the cluster has opened.
+
+        `request_timeout` limits the retries of one call, in seconds. `callbacks` outlives the session. `forget` unregisters
+        an ended grant from the client. `on_renewed` gets the seconds that remained at each renewal.
+        """
         self.id: Final = session_id
         self.lease: Final = lease
         self.ids: Final = RequestIds()
@@ -100,9 +100,9 @@ class Session:
         self._unacknowledged = Unacknowledged(self, requester, lease, self.ids)
         self._attempt_seconds = min(ATTEMPT_SECONDS, patience)
         self.is_open: bool = True
-        """Whether new acquires may go through it while its lease lasts."""
+        """Whether the session accepts new acquires while its lease lasts."""
         self._waits: set[Sent] = set()
-        """Acquires that wait at the cluster: they end with the session."""
+        """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
 
     @classmethod
     async def open(
@@ -117,7 +117,7 @@ class Session:
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
     ) -> Session:
-        """Open it at the cluster and begin to renew it. Raises what `refusal` makes, `Unreachable`, `UnknownOutcome`."""
+        """Open a session at the cluster and start renewing it; may raise `Refused`, `Unreachable` or `UnknownOutcome`."""
         request = bodies.OpenBody(round(ttl * wire.MS_PER_SECOND), session_id, owner)
         give_up_at = requester.clock.now() + patience
         answer = (await requester.ask(request, give_up_at=give_up_at)).answer
@@ -145,10 +145,9 @@ class Session:
         self._unacknowledged.begin(self._chores)
 
     def resume(self, callbacks: Chores, *, is_held: bool) -> None:
-        """Continue on the running loop, after the previous one has ended: renew, and finish open releases and withdrawals.
+        """Restart renewals and unfinished releases on a new event loop.
 
-        `is_held`: whether its holds are still in use. If not (a block whose loop was closed inside it), they count as lost, and
-        expire.
+        `is_held` is False if the old loop closed inside a `with` block. The holds are then lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
         self._callbacks, self._chores = callbacks, Chores()
@@ -158,12 +157,12 @@ class Session:
         self._begin()
 
     def tokens(self) -> list[int]:
-        """Of what it holds."""
+        """Return the tokens of the held locks."""
         return list(self._holds)
 
     @property
     def is_usable(self) -> bool:
-        """Whether a new acquire may go through it. Notices an end that the watcher has not seen yet."""
+        """Whether the session can take a new acquire. Reading this ends a session whose lease has just expired."""
         if self.ended.done():
             return False
         if self._clock.now() >= self.lease.deadline:
@@ -180,10 +179,9 @@ class Session:
         context: str | None,
         options: LockOptions = DEFAULTS,
     ) -> Granted | Answer | None:
-        """The cluster's decision about one acquire: what it granted, or its refusal; None: the session ended first, and the acquire
-        with it.
+        """Request a lock and return the grant or the refusal, or None if the session ended first.
 
-        Raises `Unreachable` and `UnknownOutcome`. Any other way out (a cancellation) withdraws the request too.
+        May raise `Unreachable` or `UnknownOutcome`. An unknown outcome or a cancellation withdraws the request.
         """
         ids = self.ids
         request_id = ids.take()
@@ -232,7 +230,7 @@ class Session:
         options: LockOptions,
         first: Answer | Unanswered | None,
     ) -> Granted | Answer | None:
-        """The same until the outcome is known. `first`: what came of the first attempt, if there was one."""
+        """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         is_known = is_granted = False
         try:
             conclusion = await self._ask_acquire(
@@ -246,9 +244,9 @@ class Session:
                 and answer.code is not None
                 and answer.code not in DECIDED_CODES
             ):
-                raise UnknownOutcome("asked again, and refused for another reason") from refusal(
-                    answer, keys
-                )
+                raise UnknownOutcome(
+                    "an attempt got no response, and its retry was refused before reaching the lock table"
+                ) from refusal(answer, keys)
             is_known, is_granted = True, answer.code is None
             if is_granted:
                 return self._granted(answer)
@@ -257,7 +255,7 @@ class Session:
             is_known = True
             raise
         except UnknownOutcome as error:
-            told = f"{named(keys)} may have been acquired, and is given back in the background: {error}"
+            told = f"{named(keys)} may have been acquired, and is being released in the background: {error}"
             raise UnknownOutcome(told) from error
         else:
             return answer
@@ -270,7 +268,7 @@ class Session:
                 self._unacknowledged.withdraw(request_id)
 
     def _granted(self, answer: Answer) -> Granted:
-        """If it cannot be decoded, the session ends, so that the lock does not stay held."""
+        """Decode a grant; if it is malformed, end the session so that the lock does not stay held."""
         try:
             return granted_by_body(answer.sent_at, answer.body)
         except (KeyError, TypeError, ValueError) as error:
@@ -278,7 +276,7 @@ class Session:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def hold(self, grant: Grant) -> None:
-        """The grant is alive, and ends with this session."""
+        """Register a grant with this session and start monitoring its time limit."""
         self._holds[grant.token] = grant
         keeper = self._keeper
         if grant._bound is not None:
@@ -287,15 +285,17 @@ class Session:
             keeper.warn(grant)
 
     async def release(self, grant: Grant, holds: Holds) -> bool:
-        """Leave one block of `grant`. True: the cluster acknowledged the end of the hold, or an outer block of the same task still
-        needs it. If the cluster did not, or the caller is cancelled, the release is repeated in the background.
+        """Leave one level of a grant, and release the lock at the outermost level.
 
-        `holds`: those of the client. A hold that they do not know is over, or was the parent's of this process."""
+        Returns True if the cluster acknowledged the release or an outer block still holds the lock. An unacknowledged or
+        cancelled release is retried in the background. A grant missing from `holds` has ended, or belongs to the parent
+        process.
+        """
         grant._entries -= 1
         if grant._entries > 0 and not grant.is_lost:
             return True
         now = self._clock.now()
-        if now >= self.lease.deadline:  # the process stood still, and the watcher has not run yet
+        if now >= self.lease.deadline:  # the process stalled, and the monitor has not run yet
             self.run_out()
         elif grant._bound is not None and (loss := loss_of(grant._bound, now)) is not None:
             self.end(loss[1], code=loss[0], close=False)
@@ -322,7 +322,7 @@ class Session:
         return await self._ask_release(grant, first)
 
     async def _ask_release(self, grant: Grant, first: Answer | Unanswered | None) -> bool:
-        """Retry a release until it is answered. `first` is the result of an attempt that was already made."""
+        """Retry a release on the general path. `first` is the fast path's outcome, if any."""
         request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
         if grant._outcome is not None:
             self._unacknowledged.outcomes[grant.token] = request
@@ -332,17 +332,19 @@ class Session:
                 self._requester, request, give_up_at, self.ended, first
             )
         except BaseException as error:
-            # Whatever the outcome of this attempt, another one with the same token does nothing twice.
+            # A release by token is idempotent, so a retry is always safe.
             self._unacknowledged.release(request)
             if isinstance(error, HoldfastError):
                 log.warning(
-                    "release of token %d is not acknowledged, going on: %s", grant.token, error
+                    "release of token %d is not acknowledged, retrying in the background: %s",
+                    grant.token,
+                    error,
                 )
                 return False
             raise
         is_released = answer.code is None
         if not is_released:
-            log.warning("release of token %d: %s", grant.token, refusal(answer))
+            log.warning("release of token %d was refused: %s", grant.token, refusal(answer))
             self.end_if_gone(answer)
             if answer.code not in OVER_CODES:
                 self._unacknowledged.release(request)
@@ -355,7 +357,7 @@ class Session:
     async def complete(
         self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None
     ) -> Answer | None:
-        """Complete a hold. Return the refusal, or None on success. Raise `Unreachable` or `UnknownOutcome` without a response."""
+        """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.settle()
         entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
         first, sent = None, None if keys else self._requester.send(entry, self._attempt_seconds)
@@ -374,7 +376,7 @@ class Session:
         return None if answer.code is None else answer
 
     async def ask(self, request: Request, first: Answer | Unanswered | None = None) -> Answer:
-        """A call about a hold of this session that may be repeated. Raises `Unreachable`, `UnknownOutcome`."""
+        """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.settle()
         give_up_at = self._clock.now() + self._patience
         answer = (await self._requester.ask(request, give_up_at=give_up_at, first=first)).answer
@@ -382,14 +384,14 @@ class Session:
         return answer
 
     def ended_by_holder(self, grant: Grant) -> None:
-        """The cluster acknowledged the end of the hold, and that was what the holder wanted."""
+        """Unregister a hold whose completion the cluster has acknowledged."""
         self._forget(grant)
         grant._released()
         self._holds.pop(grant.token, None)
         self.end_if_idle()
 
     def forced(self, token: int) -> None:
-        """An operator ended this hold, so it is lost. The cluster reports it with each renewal until a release acknowledges it.
+        """Mark a force-released hold as lost, and acknowledge it so that renewals stop reporting it.
 
         An unknown token may belong to a grant that has not arrived yet:
 
@@ -408,15 +410,14 @@ class Session:
         self._unacknowledged.acknowledge_forced(token)
 
     def give_back(self, token: int) -> None:
-        """Release a grant that arrived after the session had ended locally. No caller has seen it, so it need not expire like the
-        other holds of the session."""
+        """Release a grant that arrived after the session ended locally. It was never used, so it need not expire."""
         request = bodies.ReleaseBody(token, self.id, "unused")
         self._unacknowledged.outcomes[token] = request
         self.run_out()
         self._callbacks.spawn(self._try(request, self.lease.ttl), "give back")
 
     def _send_wait(self, entry: Entry, left: float) -> Sent | None:
-        """An acquire that waits at the cluster for `left` seconds, and ends with the session."""
+        """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
         entry[5] = wait_ms_of(left)
         sent = self._requester.send(entry, seconds_of_wait(left + self._patience))
         if sent is not None:
@@ -446,12 +447,12 @@ class Session:
             first=first,
         )
 
-    # -- the end
+    # -- ending
 
     def end(
         self, reason: str, *, code: LossCode = LossCode.SESSION_ENDED, close: bool = True
     ) -> None:
-        """End it locally: what it holds is lost. `close`: close it at the cluster too."""
+        """End the session locally, losing all its holds; with `close`, also close it at the cluster."""
         if self.ended.done():
             return
         self.ended.set_result(reason)
@@ -465,8 +466,10 @@ class Session:
             self._callbacks.spawn(self._close(self.lease.ttl), "close")
 
     def lose(self, grant: Grant, code: LossCode, reason: str) -> None:
-        """End one hold locally: its callbacks are called, and its body is cancelled. The session may continue. The grant is
-        removed at once, because its holder may acquire the key again, and then releases the new hold by its name."""
+        """Mark one hold as lost, cancel its block and call its callbacks.
+
+        The grant is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
+        """
         self._holds.pop(grant.token, None)
         is_news = grant._lose(code, reason)
         self._forget(grant)
@@ -477,10 +480,11 @@ class Session:
         self.end_if_idle()
 
     async def close(self, seconds: float, at_work: Collection[int] = ()) -> bool:
-        """End it in order and tell the cluster, within `seconds`. Whether that was acknowledged.
+        """Close the session within `seconds`, and return whether the cluster acknowledged it.
 
-        `at_work`: tokens of holds whose threads cannot be stopped. They are left to expire, like those of a lost session, and all
-        else that the session has is released piece by piece."""
+        `at_work` lists the tokens of threads that are still running. Those holds are left to expire, and the others are
+        released individually.
+        """
         is_at_work = not self._holds.keys().isdisjoint(at_work)
         releases: list[Request] = []
         for token, grant in self._holds.items():
@@ -495,23 +499,23 @@ class Session:
         return await self._close(seconds)
 
     def retire(self) -> None:
-        """No new acquires. The session ends as soon as it holds nothing and no request is open."""
+        """Stop accepting acquires, and end the session once it has no holds or open requests."""
         self.is_open = False
         self.end_if_idle()
 
     def end_if_idle(self) -> None:
-        """End it if it was retired and has nothing left to do."""
+        """End a retired session that has no holds or open requests."""
         if not self.is_open and not self._holds and self.ids.spread == 0:
             self.end("the session was replaced")
 
     def _told(self, forced: tuple[int, ...] | None) -> None:
-        """The cluster pushes what the next renewal would report. None: the session has ended. Empty: see `http.Telling`."""
+        """Handle a pushed notification: None for an ended session, forced tokens, or an empty tuple after an endpoint switch."""
         if forced is None:
             self.end("the cluster ended the session (pushed)", close=False)
         elif not forced:
             self._keeper.renew_now()
         for token in forced or ():
-            if token in self._holds:  # else a renewal or a call about the hold was faster
+            if token in self._holds:  # otherwise a response has already reported it
                 self.forced(token)
 
     def _tell_no_more(self, _: asyncio.Future[str]) -> None:
@@ -519,7 +523,7 @@ class Session:
             self._requester.transport.tell_no_more(self.id)
 
     def end_if_gone(self, answer: Answer) -> None:
-        """End it locally if the cluster says that it has ended."""
+        """End the session locally if the response says that the cluster has ended it."""
         code = answer.code
         if code in SESSION_GONE_CODES:
             self.end(f"the cluster ended the session ({code})", close=False)
@@ -540,17 +544,17 @@ class Session:
         return all(await asyncio.gather(*(self._try(each, seconds) for each in requests[1:])))
 
     async def _try(self, request: Request, seconds: float) -> bool:
-        """Send a request that only shortens the waits of others: the end of the session has the same effect."""
+        """Send a cleanup request and return whether it succeeded. If it fails, the session's expiry frees the locks."""
         give_up_at = self._clock.now() + seconds
         try:
             answer = await session_requests.ask_with_fallback(self._requester, request, give_up_at)
         except (Unreachable, UnknownOutcome) as error:
-            log.warning("the session is left to end by itself: %s", error)
+            log.warning("cannot close the session, so it will expire after its TTL: %s", error)
             return False
         return answer.code is None or answer.code in OVER_CODES
 
     def run_out(self) -> None:
-        """The lease has ended by this client's own clock."""
+        """End the session because its lease has expired on the client's clock."""
         failed = self.lease.renewals_failed
         told = f" ({failed} attempts failed, last: {self._keeper.last_failure})" if failed else ""
         self.end(LEASE_RAN_OUT + told, code=LossCode.NOT_RENEWED, close=not self._holds)

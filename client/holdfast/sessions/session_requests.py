@@ -1,4 +1,4 @@
-"""The requests about one session. Each may be sent again: it names the session, and a request id or a token."""
+"""Construction of acquire requests, and the release fallback for older clusters."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def acquire(
     options: LockOptions,
     wait_ms: int,
 ) -> Request:
-    """It also acknowledges the outcomes of earlier requests. `wait_ms` is last, because each repetition has another one."""
+    """Build an acquire request, which also acknowledges the settled request ids. Only `wait_ms` differs between retries."""
     return bodies.AcquireBody(
         key=keys[0] if len(keys) == 1 else None,
         keys=None if len(keys) == 1 else list(keys),
@@ -49,7 +49,7 @@ async def ask_with_fallback(
     ended: asyncio.Future[str] | None = None,
     first: Answer | Unanswered | None = None,
 ) -> Answer:
-    """Send a request. If a cluster below format level 5 refuses the outcome of a release, free the lock without it."""
+    """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
     answer = (await requester.ask(request, give_up_at=give_up_at, ended=ended, first=first)).answer
     is_rejected = answer.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):

@@ -1,7 +1,6 @@
-"""Releases and withdrawals that the cluster has not acknowledged yet.
+"""Background retries of releases and cancels that the cluster has not acknowledged.
 
-Rule: each is repeated in the background until the cluster acknowledges it or the session ends, whatever happens to the caller. So
-no lock and no waiter outlives the session.
+Each is retried until it is acknowledged or the session ends, even if its caller is cancelled.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 OVER_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
-"""Refusals after which there is nothing left to release or to withdraw. Any other may pass, and the hold would outlive it."""
+"""The error codes that mean nothing is left to release or cancel. All others may be temporary."""
 
 
 class Unacknowledged:
-    """Those of one session."""
+    """Retries one session's unacknowledged releases and cancels in the background."""
 
     def __init__(
         self, session: SessionPort, requester: Requester, lease: Lease, ids: RequestIds
@@ -41,10 +40,10 @@ class Unacknowledged:
         self._ids = ids
         self._releases: list[bodies.ReleaseBody] = []
         self.outcomes: dict[int, Request] = {}
-        """Releases with an outcome, by token, from before they are sent. Closing the session first would make them clean ends."""
+        """The unacknowledged releases that carry an outcome, by token. A close must not overtake them."""
 
     def begin(self, chores: Chores) -> None:
-        """On the running event loop. Requests that an earlier loop left unfinished continue."""
+        """Start on the running event loop, resuming the retries that an earlier loop left unfinished."""
         self._chores = chores
         for request_id in self._ids.unsettled():
             self.withdraw(request_id)
@@ -53,7 +52,7 @@ class Unacknowledged:
             self.release(request)
 
     def requests(self) -> list[Request]:
-        """All of them, for who cannot close the session to the same effect."""
+        """Return all unacknowledged releases and cancels, for a caller that cannot close the session."""
         plain = [each for each in self._releases if each.outcome is None]
         return [*plain, *self.before_close()]
 
@@ -63,18 +62,18 @@ class Unacknowledged:
         return [*self.outcomes.values(), *cancels]
 
     def release(self, request: bodies.ReleaseBody) -> None:
-        """Repeat a release."""
+        """Retry a release in the background until it is acknowledged."""
         if not self._session.ended.done():
             self._releases.append(request)
             self._chores.spawn(self._repeat(request), "release")
 
     def withdraw(self, request_id: int) -> None:
-        """Take back an acquire whose outcome nobody learns: its waiter, or the hold that it may have got."""
+        """Cancel an acquire with an unknown outcome in the background, removing its waiter or its hold."""
         if not self._session.ended.done():
             self._chores.spawn(self._withdraw(request_id), "withdraw")
 
     def acknowledge_forced(self, token: int) -> None:
-        """Tell the cluster that the holder knows of an operator's release."""
+        """Confirm to the cluster that the holder has seen a forced release."""
         if not self._session.ended.done():
             self._chores.spawn(self._acknowledge_forced(token), "acknowledge")
 
@@ -85,7 +84,7 @@ class Unacknowledged:
 
     async def _acknowledge_forced(self, token: int) -> None:
         request = bodies.ReleaseBody(token, self._session.id)
-        # The response is a refusal, `not_held`: that is what acknowledges it. The session's end stops the asking.
+        # The expected response is `not_held`. The end of the session cancels the retries.
         conclusion = await self._requester.ask(request, give_up_at=math.inf)
         self._session.end_if_gone(conclusion.answer)
 

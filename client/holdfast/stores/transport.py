@@ -1,11 +1,7 @@
-"""The calls of the API on a store that is not the lock table: the transport of a client whose locks are in SQL or Redis.
+"""The transport for the SQL and Redis stores, which turns typed requests into calls of `base.Store`.
 
-Rules:
-* `holdfast.protocol` checks bodies and builds responses. A body becomes an operation of the lock table, which goes to the typed
-  port of the store (`base.Store`).
-* A store has exclusive locks, and perhaps attempts and done records (`base.RecordStore`). A call that needs more is refused as
-  `Unsuitable` before anything is sent, so before the body of a lock runs.
-It knows no store.
+`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a `base.RecordStore` also has
+attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
 """
 
 from __future__ import annotations
@@ -62,11 +58,11 @@ LIMITS: Final = Limits()
 STILL_HELD: Final = "nothing was recorded, and the lock is still held"
 OTHERWISE: Final = "has exclusive locks, but no history, explanations or forced release"
 WHO_HAS_RECORDS: Final = "Use SQLite, PostgreSQL, a cluster or memory://; require='calls=once' checks this when connecting"
-WHO_HAS_IT: Final = "A cluster and memory:// do it all; with require='calls=all' connecting to any other store is refused"
+WHO_HAS_IT: Final = "Use a cluster or memory://; require='calls=all' checks this when connecting"
 
 
 class StoreTransport:
-    """A store as the transport of a client."""
+    """A transport that executes requests on a SQL or Redis store."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -75,7 +71,7 @@ class StoreTransport:
         self._is_closed = False
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        """See `Transport`. Raises `Unsuitable` for what this store does not do."""
+        """Execute one request on the store; raise `Unsuitable` if the store does not support it."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         sent_at = self._clock.now()
@@ -87,11 +83,11 @@ class StoreTransport:
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
-            raise NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s") from error
+            raise NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s") from error
         return Answer(msgspec.to_builtins(body), sent_at, endpoint)
 
     async def aclose(self) -> None:
-        """Let go of the store's connections."""
+        """Close the store's connections."""
         if not self._is_closed:
             self._is_closed = True
             await self._store.aclose()
@@ -224,6 +220,7 @@ class StoreTransport:
 
 
 def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Answer:
+    """Convert a `Problem` to the error response that a transport returns."""
     return Answer(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
 
 
@@ -278,11 +275,11 @@ def _no_session() -> NoReturn:
 
 
 def _no_number() -> Problem:
-    return bad_request("request_id", "is required, and a whole number")
+    return bad_request("request_id", "is required and must be an integer")
 
 
 def cluster_body(name: str, time_ms: int) -> dict[str, Any]:
-    """A store looks like a cluster of one node that leads itself."""
+    """Build a cluster status that describes a store as a one-node cluster."""
     node = {"name": name, "http": None, "raft": None, "state": "leader", "match_index": None}
     return {
         "cluster": name,

@@ -1,4 +1,4 @@
-"""Test your own workers: an in-memory cluster on a clock that only the test moves, with faults on demand.
+"""An in-memory cluster with a virtual clock and fault injection, for testing code that uses locks.
 
     async def test_a_stale_worker_is_refused(holdfast_cluster):
         hf = holdfast_cluster.connect()

@@ -1,7 +1,6 @@
-"""Time that a test moves: one time for the whole test, and for each client a clock of it that can be stopped.
+"""Virtual time for tests: one shared timeline, and a pausable clock for each client.
 
-Rule: nothing here reads a real clock. An instant comes when the test calls `move_to`. Each waiter is then woken on its own event
-loop, so clients may live on any number of loops and threads.
+No real clock is read. `move_to` wakes each sleeper on its own event loop, so clients may use any loops and threads.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
 START: Final = 1000.0
-"""Where time begins: not at zero, so that nobody takes an instant for a duration and gets away with it."""
+"""The initial virtual time. It is not zero, so that confusing a timestamp with a duration fails a test."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +29,7 @@ class _Alarm:
 
 
 class VirtualTime:
-    """The time of one simulated cluster. Safe from any thread."""
+    """The thread-safe virtual timeline of one simulated cluster."""
 
     def __init__(self) -> None:
         self._now = START
@@ -39,29 +38,40 @@ class VirtualTime:
         self._numbers = itertools.count()
 
     def now(self) -> float:
-        """The present instant, in seconds."""
+        """Return the current virtual time in seconds."""
         return self._now
 
     def move_to(self, instant: float) -> None:
-        """It is `instant` now. Wake all that wait for it, or for an earlier one."""
+        """Advance the virtual time and wake all sleepers that are due.
+
+        Args:
+            instant: The new time in seconds. Time never moves backwards.
+        """
         with self._gate:
             self._now = max(self._now, instant)
         self._ring()
 
     def next_due(self, limit: float) -> float | None:
-        """The first awaited instant up to `limit`, on clocks that are not stopped."""
+        """Find the earliest timer on the clocks that are not paused.
+
+        Args:
+            limit: The latest time to consider.
+
+        Returns:
+            The timer's time, or None if no timer is due by `limit`.
+        """
         with self._gate:
             waited_for = [each.instant for each in self._alarms.values() if not each.clock.is_still]
         first = min(waited_for, default=math.inf)
         return first if first <= limit else None
 
     def loops(self) -> set[asyncio.AbstractEventLoop]:
-        """The event loops with tasks that wait for an instant."""
+        """Return the event loops that have pending virtual timers."""
         with self._gate:
             return {each.loop for each in self._alarms.values()}
 
     def _set(self, alarm: _Alarm) -> int | None:
-        """A number to unset it by; None: it is due already."""
+        """Register an alarm and return its id, or None if it is already due."""
         with self._gate:
             if alarm.instant <= self._now and not alarm.clock.is_still:
                 return None
@@ -88,28 +98,37 @@ class VirtualTime:
 
 
 class VirtualClock:
-    """One client's clock (the port `runtime.clock.Clock`). While it `is_still` nothing on it becomes due, though time passes:
-    that is what a process which is stopped, or swapped out, knows of time."""
+    """One client's pausable view of the virtual time.
+
+    While the clock is paused, time passes but no timer fires, as in a suspended process.
+
+    Args:
+        time: The shared timeline.
+    """
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
         self.is_still: bool = False
 
     def now(self) -> float:
-        """The present instant; it advances also while nothing becomes due."""
+        """Return the current virtual time in seconds, which advances even while the clock is paused."""
         return self._time.now()
 
     def stop(self) -> None:
-        """From now on nothing becomes due."""
+        """Pause the clock, so that none of its timers fire."""
         self.is_still = True
 
     def go_on(self) -> None:
-        """All that has become due meanwhile is due now."""
+        """Resume the clock and fire the timers that became due during the pause."""
         self.is_still = False
         self._time._ring()
 
     async def sleep_until(self, instant: float) -> None:
-        """Return at or after `instant`."""
+        """Sleep until a virtual time.
+
+        Args:
+            instant: The earliest time to wake, in seconds.
+        """
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
 
@@ -127,7 +146,14 @@ class VirtualClock:
 
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncIterator[None]:
-        """A block that is cancelled, and raises `TimeoutError`, after `seconds`."""
+        """Limit an `async with` block to a span of virtual time.
+
+        Args:
+            seconds: The time after which the block is cancelled.
+
+        Raises:
+            TimeoutError: The block did not finish in time.
+        """
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(None) as block:
 

@@ -1,10 +1,7 @@
-"""The simulated cluster of a test.
+"""A simulated cluster for tests: the real lock table and clients, on a virtual clock and network.
 
-Rules:
-* The lock table and the clients are the real ones; only time and network are simulated.
-* Time stands still unless the test moves it: `await cluster.advance(5)`, or `cluster.advance_sync(5)` with blocking clients. It
-  moves from one awaited instant to the next, and lets all tasks run in between.
-* A fault is a method, and happens when it is called.
+Time moves only when the test advances it, from one timer to the next, with all ready tasks running in between. Each fault
+is a method that takes effect when called.
 """
 
 from __future__ import annotations
@@ -33,21 +30,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ENDPOINTS: Final = "http://n1.test,http://n2.test,http://n3.test"
-"""Names only: there is one table behind them. Three, so that a client has somewhere to go when an answer is lost."""
+"""Three fake addresses of the same lock table, so that a client can fail over."""
 SETTLE_TURNS: Final = 100
-"""Turns of an event loop after which everything that is ready has run: the longest chain in the client is a tenth of it."""
+"""The event loop iterations that let all ready tasks finish; ten times the client's longest chain."""
 WALL_MS: Final = 1_767_225_600_000
-"""What the records of the history say of the beginning: midnight of 1 January 2026 in UTC."""
+"""The history timestamp at which a simulation starts: 1 January 2026, 00:00 UTC."""
 RUN_SECONDS_MAX: Final = 3600.0
-"""For `run`: longer than any wait that a test of a worker has a reason for."""
+"""The default limit on virtual time in `Cluster.run`."""
 INSTANTS_MAX: Final = 100_000
-"""In one advance: a day of renewals is a tenth of it. More is a loop that sleeps for no time."""
+"""The maximum number of timer steps in one advance, which catches loops that sleep for no time."""
 SETTLE_SECONDS: Final = 10.0
-"""Real seconds for the loop of a blocking client to take its turns; it hangs, should it ever need them."""
+"""The real-time limit for a blocking client's event loop to run its ready tasks."""
 
 
 class Cluster:
-    """An in-memory cluster whose time and faults belong to a test."""
+    """An in-memory cluster whose time and faults a test controls."""
 
     def __init__(self) -> None:
         self._time = VirtualTime()
@@ -68,7 +65,18 @@ class Cluster:
         on_at_risk: Callable[[Grant, float], object] | None = None,
         on_lost: Callable[[Grant], object] | None = None,
     ) -> AsyncClient:
-        """A client as `holdfast.connect` makes it. Two clients are two processes: they share nothing but the cluster."""
+        """Create an asynchronous client, which behaves like a separate process.
+
+        Args:
+            ttl: The lease in seconds, after which a crashed client's locks are freed.
+            owner: The holder name that other clients and operators see.
+            timeout: Seconds for which a call is retried, in addition to its `wait`.
+            on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
+            on_lost: Called with the grant when a lock is lost.
+
+        Returns:
+            A client like that of `holdfast.connect`.
+        """
         settings = _settings(ttl, owner, timeout, on_at_risk, on_lost)
         line = Line(VirtualClock(self._time), losses=self._losses)
         client = AsyncClient(settings, self._ports(line))
@@ -84,7 +92,18 @@ class Cluster:
         on_at_risk: Callable[[Grant, float], object] | None = None,
         on_lost: Callable[[Grant], object] | None = None,
     ) -> Client:
-        """A client as `holdfast.connect_sync` makes it. A call that waits, waits until another thread moves the time."""
+        """Create a blocking client. A call that waits needs another thread to advance the time.
+
+        Args:
+            ttl: The lease in seconds, after which a crashed client's locks are freed.
+            owner: The holder name that other clients and operators see.
+            timeout: Seconds for which a call is retried, in addition to its `wait`.
+            on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
+            on_lost: Called with the grant when a lock is lost.
+
+        Returns:
+            A client like that of `holdfast.connect_sync`.
+        """
         hooks = on_a_thread(on_at_risk), on_a_thread(on_lost)
         settings = _settings(ttl, owner, timeout, *hooks)
         line = Line(VirtualClock(self._time), losses=self._losses)
@@ -95,29 +114,58 @@ class Cluster:
     # -- time
 
     def now(self) -> float:
-        """The present instant, in seconds on the cluster's own scale."""
+        """Return the current virtual time in seconds."""
         return self._time.now()
 
     async def sleep(self, seconds: float) -> None:
-        """For a worker under test: `asyncio.sleep` on the cluster's time."""
+        """Sleep in virtual time, as a replacement for `asyncio.sleep` in the code under test.
+
+        Args:
+            seconds: How long to sleep.
+        """
         await self._clock.sleep_until(self._time.now() + seconds)
 
     async def advance(self, seconds: float) -> None:
-        """Let `seconds` pass: renewals are sent, leases end, waits run out, each at its instant."""
+        """Advance the virtual time, running renewals, expiries and timeouts in order.
+
+        Args:
+            seconds: How far to advance.
+
+        Raises:
+            ValueError: `seconds` is negative.
+        """
         await self.settle()
         for instant in self._instants(seconds):
             self._time.move_to(instant)
             await self.settle()
 
     def advance_sync(self, seconds: float) -> None:
-        """The same where no event loop runs: for blocking clients."""
+        """Advance the virtual time from code without an event loop, for blocking clients.
+
+        Args:
+            seconds: How far to advance.
+
+        Raises:
+            ValueError: `seconds` is negative.
+        """
         self._settle_others(None)
         for instant in self._instants(seconds):
             self._time.move_to(instant)
             self._settle_others(None)
 
     async def run(self, work: Awaitable[T], *, limit: float = RUN_SECONDS_MAX) -> T:
-        """What comes of `work`. Time moves on whenever nothing can run without it; after `limit` seconds of it, `TimeoutError`."""
+        """Await `work`, advancing the virtual time whenever all tasks are blocked.
+
+        Args:
+            work: The awaitable to run.
+            limit: The maximum virtual time to advance, in seconds.
+
+        Returns:
+            The result of `work`.
+
+        Raises:
+            TimeoutError: `work` did not finish within `limit`.
+        """
         task = asyncio.ensure_future(work)
         end = self._time.now() + limit
         try:
@@ -126,7 +174,7 @@ class Cluster:
                 due = self._time.next_due(end)
                 if due is None:
                     raise TimeoutError(
-                        f"it waits for something that {limit:g} s of time do not bring"
+                        f"the awaitable did not finish within {limit:g} s of virtual time"
                     )
                 self._time.move_to(due)
                 await self.settle()
@@ -135,7 +183,7 @@ class Cluster:
         return task.result()
 
     async def settle(self) -> None:
-        """Let everything run that can run without time passing."""
+        """Run all ready tasks without advancing the virtual time."""
         own = asyncio.get_running_loop()
         await _turns()
         if any(loop is not own for loop in self._time.loops()):
@@ -145,64 +193,109 @@ class Cluster:
     # -- faults
 
     def expire(self, grant: Grant) -> None:
-        """The cluster ends the lease of this hold now; its client has not heard of it. Raises `ValueError` if it is over."""
+        """Expire a grant's session on the cluster, without notifying its client.
+
+        Args:
+            grant: The hold whose lease ends.
+
+        Raises:
+            ValueError: The hold has already ended.
+        """
         hold = self._node.read(lambda machine: machine.state.holds.get(grant.token))
         if hold is None:
-            raise ValueError(f"nobody holds token {grant.token} any more")
+            raise ValueError(f"cannot expire token {grant.token}: its hold has already ended")
         self._node.expire(hold.session)
 
     def pause(self, client: AsyncClient | Client) -> None:
-        """The client's process is stopped: it neither sends nor receives, and does not notice that time passes. The code under
-        test continues when the test lets it, as a real process that resumes without knowing of the pause."""
+        """Freeze a client like a suspended process: it sends nothing, receives nothing and runs no timers.
+
+        The code under test can still run, like a process that has resumed without noticing the pause.
+
+        Args:
+            client: A client of this cluster.
+        """
         self._line(client).clock.stop()
 
     def resume(self, client: AsyncClient | Client) -> None:
-        """It wakes up, and finds out what time it is."""
+        """Resume a paused client and fire its overdue timers.
+
+        Args:
+            client: A client of this cluster.
+        """
         self._line(client).clock.go_on()
 
     def partition(self, client: AsyncClient | Client) -> None:
-        """Nothing that the client sends arrives, and nothing that it is sent."""
+        """Drop all messages between a client and the cluster until `heal` is called.
+
+        Args:
+            client: A client of this cluster.
+        """
         self._line(client).cut()
 
     def heal(self) -> None:
-        """Every partition is over. What was lost meanwhile stays lost."""
+        """End all network partitions. Dropped messages stay lost."""
         for line in self._lines.values():
             line.mend()
 
     def lose_reply(
         self, client: AsyncClient | Client | None = None, call: Call = "acquire", times: int = 1
     ) -> None:
-        """The next `times` of `call` (of any client, if none is named) take effect, and their client never hears of it."""
+        """Drop the responses to upcoming requests, which still take effect.
+
+        Args:
+            client: The affected client. None means any client.
+            call: The kind of request, such as `"acquire"`, `"release"` or `"renew"`.
+            times: The number of messages to drop.
+
+        Raises:
+            ValueError: The call or the client is unknown.
+        """
         self._lose(client, call, "reply", times)
 
     def lose_request(
         self, client: AsyncClient | Client | None = None, call: Call = "acquire", times: int = 1
     ) -> None:
-        """The next `times` of `call` (of any client, if none is named) never arrive; a client cannot tell which was lost."""
+        """Drop upcoming requests before they reach the cluster.
+
+        Args:
+            client: The affected client. None means any client.
+            call: The kind of request, such as `"acquire"`, `"release"` or `"renew"`.
+            times: The number of messages to drop.
+
+        Raises:
+            ValueError: The call or the client is unknown.
+        """
         self._lose(client, call, "request", times)
 
     def mend(self) -> None:
-        """End all faults: partitions are healed, clients continue, and nothing more is lost."""
+        """Clear all faults: heal partitions, resume clients and cancel scheduled message losses."""
         self._losses.clear()
         for line in self._lines.values():
             line.mend()
             line.clock.go_on()
 
-    # -- looking
+    # -- inspection
 
     def held(self) -> dict[str, int]:
-        """Who holds what at the cluster: key to token; of several holders of a key, that of the first."""
+        """Return the token of each held key; for a shared key, that of its first holder."""
         locks, _ = self._node.read(lambda machine: machine.locks("", None, _ALL))
         return {each.key: each.holders[0].token for each in locks if each.holders}
 
     def waiting(self, key: str) -> int:
-        """How many stand in the queue of a key."""
+        """Count the acquires that wait for a key.
+
+        Args:
+            key: The key to inspect.
+
+        Returns:
+            The length of the key's queue.
+        """
         return len(self._node.read(lambda machine: machine.lock(key)).waiters)
 
-    # -- life
+    # -- closing
 
     def close(self) -> None:
-        """Mend everything; close the blocking clients. Asynchronous ones end with their event loop; `async with` closes them."""
+        """Clear all faults and close the blocking clients. Use `async with` to close asynchronous clients too."""
         self.mend()
         for client in list(self._lines):
             if isinstance(client, Client):
@@ -238,7 +331,7 @@ class Cluster:
     def __repr__(self) -> str:
         return f"<holdfast.testing.Cluster at {self._time.now():g}s clients={len(self._lines)} held={len(self.held())}>"
 
-    # -- inside
+    # -- helpers
 
     def _ports(self, line: Line) -> Ports:
         number = next(self._numbers)
@@ -247,7 +340,7 @@ class Cluster:
             clock=line.clock,
             draw=lambda: 0.5,
             new_session_id=lambda: f"client-{number:04d}-session-{next(ids):04d}",
-            # On the cluster's own clock, which never stands still.
+            # The table uses the cluster's clock, which is never paused.
             transport=Link(MemoryTransport(self._node, self._clock), line),
         )
 
@@ -257,22 +350,26 @@ class Cluster:
     def _line(self, client: AsyncClient | Client) -> Line:
         line = self._lines.get(client)
         if line is None:
-            raise ValueError("this client is not one of this cluster: make it with `connect`")
+            raise ValueError(
+                "the client does not belong to this cluster; create it with `Cluster.connect`"
+            )
         return line
 
     def _lose(
         self, client: AsyncClient | Client | None, call: Call, what: What, times: int
     ) -> None:
         if call not in REQUEST_TYPES:
-            raise ValueError(f"a call is one of {', '.join(REQUEST_TYPES)}; not {call!r}")
+            raise ValueError(f"call must be one of {', '.join(REQUEST_TYPES)}; not {call!r}")
         line = None if client is None else self._line(client)
         self._losses += [Loss(REQUEST_TYPES[call], what, line)] * times
 
     def _instants(self, seconds: float) -> Iterable[float]:
-        """The awaited instants, in order, and then the end. Each is looked up after the tasks of the previous one have run,
-        because these may wait for new ones."""
+        """Yield the time of each timer within `seconds`, then the end time.
+
+        Timers are looked up lazily, because the tasks of one step may set new ones.
+        """
         if not seconds >= 0:
-            raise ValueError(f"time does not go back: {seconds!r} s")
+            raise ValueError(f"cannot advance time by {seconds!r} s; pass 0 or more")
         end = self._time.now() + seconds
         for _ in range(INSTANTS_MAX):
             due = self._time.next_due(end)
@@ -280,7 +377,9 @@ class Cluster:
                 yield end
                 return
             yield due
-        raise RuntimeError(f"more than {INSTANTS_MAX} instants in {seconds:g} s: something spins")
+        raise RuntimeError(
+            f"more than {INSTANTS_MAX} timers fired in {seconds:g} s; check for a loop with very short sleeps"
+        )
 
     def _settle_others(self, own: asyncio.AbstractEventLoop | None) -> None:
         for loop in self._time.loops():
@@ -289,7 +388,7 @@ class Cluster:
 
 
 _ALL: Final = 1_000_000
-"""Keys that a test may hold at once."""
+"""The maximum number of keys that `Cluster.held` lists."""
 
 
 async def _turns() -> None:

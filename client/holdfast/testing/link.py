@@ -1,8 +1,7 @@
-"""The connection of one client to the simulated cluster, with its faults.
+"""The simulated network between one client and the test cluster.
 
-Rule: faults act as in a real network. A lost request never acts. If the response is lost, the request has acted. Messages that
-were under way when the connection was cut stay lost after it is restored. A stopped client neither sends nor receives. This
-module does not know locks: `inner` answers the calls.
+A dropped request has no effect; a dropped response follows a request that took effect. Messages in flight during a
+partition stay lost after it heals. A paused client neither sends nor receives.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ REQUEST_TYPES: Final[dict[Call, type[Request]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The next request to `path` over `line` (None: any) is lost, or its reply."""
+    """A scheduled drop of the next request of one type, or of its response, on one link or on any."""
 
     request_type: type[Request]
     what: What
@@ -51,25 +50,25 @@ class Loss:
 
 @dataclass(slots=True, eq=False)
 class Line:
-    """The state of one client's network and process, as the test wants it."""
+    """The simulated faults of one client: partition, pause and message losses."""
 
     clock: VirtualClock
     is_cut: bool = False
     losses: list[Loss] = field(default_factory=list)
-    """Shared by all lines of a cluster."""
+    """The scheduled message losses, shared by all clients of a cluster."""
     _turns: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = field(default_factory=list)
 
     def cut(self) -> None:
-        """From now on nothing arrives, in either direction; what is on its way is lost."""
+        """Partition the client, dropping messages in both directions, including those in flight."""
         self.is_cut = True
         self.turn()
 
     def mend(self) -> None:
-        """What is sent from now on arrives."""
+        """End the client's partition."""
         self.is_cut = False
 
     def take_loss(self, request_type: type[Request]) -> What | None:
-        """What is lost of a request that is being sent."""
+        """Consume a scheduled loss for this request type, and return which direction to drop, or None."""
         for each in self.losses:
             if each.request_type is request_type and each.line in (None, self):
                 self.losses.remove(each)
@@ -77,38 +76,38 @@ class Line:
         return None
 
     def watch(self) -> asyncio.Event:
-        """An event of the calling loop that is set when the line's state turns."""
+        """Return an event of the running loop that is set when the client is partitioned."""
         event = asyncio.Event()
         self._turns.append((asyncio.get_running_loop(), event))
         return event
 
     def unwatch(self, event: asyncio.Event) -> None:
-        """The caller does not wait for it."""
+        """Unregister a partition event that `watch` returned."""
         self._turns = [each for each in self._turns if each[1] is not event]
 
     async def carries(self, task: asyncio.Task[Any]) -> bool:
-        """Whether what comes of `task` at the cluster arrives here. False: the line was cut before that. The task is left alone."""
+        """Wait until the task's result reaches the client; return False if a partition comes first. The task keeps running."""
         turned = self.watch()
         turning = asyncio.create_task(turned.wait())
         try:
             await asyncio.wait({task, turning}, return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 return False
-            await self.clock.sleep_until(self.clock.now())  # who stands still does not hear it yet
+            await self.clock.sleep_until(self.clock.now())  # blocks while paused
             return not self.is_cut
         finally:
             turning.cancel()
             self.unwatch(turned)
 
     def turn(self) -> None:
-        """Tell everybody who watches."""
+        """Set the events of all tasks that watch for a partition."""
         for loop, event in list(self._turns):
             if not loop.is_closed():
                 loop.call_soon_threadsafe(event.set)
 
 
 class Link:
-    """The transport (the ports `Transport`, `Streaming` and `Feeding`) over a `Line`."""
+    """A transport wrapper that applies a client's simulated faults."""
 
     def __init__(self, inner: EventTransport, line: Line) -> None:
         self._inner = inner
@@ -116,10 +115,10 @@ class Link:
         self._on_the_way: set[asyncio.Task[Answer]] = set()
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        """As the port says."""
+        """Forward one request, unless a simulated fault drops the request or its response."""
         line = self._line
         give_up_at = line.clock.now() + seconds
-        await line.clock.sleep_until(line.clock.now())  # a client that stands still sends nothing
+        await line.clock.sleep_until(line.clock.now())  # blocks while paused
         loss = line.take_loss(type(request))
         if line.is_cut:
             return await silence(endpoint, line, give_up_at)
@@ -144,24 +143,24 @@ class Link:
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> LineFeed:
-        """As the port says."""
+        """Open an event feed that is subject to the client's simulated faults."""
         await self._begin(endpoint, seconds)
         feed = await self._inner.open_feed(endpoint, prefix, after, seconds=seconds)
         return LineFeed(feed, endpoint, self._line)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
-        """As the port says. A stream that has begun comes whole."""
+        """Start an event log export. Faults do not interrupt it once it has started."""
         await self._begin(endpoint, seconds)
         return await self._inner.open_export(endpoint, after, seconds=seconds)
 
     async def aclose(self) -> None:
-        """Let go of what is still on its way."""
+        """Cancel the requests still in flight and close the wrapped transport."""
         for task in self._on_the_way:
             task.cancel()
         await self._inner.aclose()
 
     async def _begin(self, endpoint: str, seconds: float) -> None:
-        """A client that stands still begins nothing, and one that is cut off hears nothing."""
+        """Wait while the client is paused, and time out if it is partitioned."""
         line = self._line
         give_up_at = line.clock.now() + seconds
         await line.clock.sleep_until(line.clock.now())
@@ -171,12 +170,11 @@ class Link:
     def _forget(self, task: asyncio.Task[Answer]) -> None:
         self._on_the_way.discard(task)
         if not task.cancelled():
-            task.exception()  # nobody is left to look
+            task.exception()  # retrieve it to avoid asyncio's warning
 
 
 class LineFeed:
-    """The feed of a watch (the port `streams.Feed`) over a `Line`. One that was cut off stays silent, also when the line is
-    restored. The watch notices, and continues with another one after its last event."""
+    """An event feed that goes permanently silent after a partition, so that its watch must reconnect."""
 
     def __init__(self, inner: Feed, endpoint: str, line: Line) -> None:
         self.revision: int = inner.revision
@@ -184,12 +182,10 @@ class LineFeed:
         self._endpoint = endpoint
         self._line = line
         self._is_cut_off = False
-        self._reading: asyncio.Task[list[Record]] | None = (
-            None  # continues when its reader is cancelled
-        )
+        self._reading: asyncio.Task[list[Record]] | None = None  # survives a cancelled read
 
     async def read(self, seconds: float) -> list[Record]:
-        """As the port says."""
+        """Return the next events, or time out if a partition has broken the feed."""
         line = self._line
         give_up_at = line.clock.now() + seconds
         if not (self._is_cut_off or line.is_cut):
@@ -203,13 +199,13 @@ class LineFeed:
         return await silence(self._endpoint, line, give_up_at)
 
     def close(self) -> None:
-        """As the port says."""
+        """Cancel the running read and close the wrapped feed."""
         if self._reading is not None:
             self._reading.cancel()
         self._inner.close()
 
 
 async def silence(endpoint: str, line: Line, give_up_at: float) -> NoReturn:
-    """Nothing comes, until the client gives up."""
+    """Sleep until the deadline, then raise `NoResponse`."""
     await line.clock.sleep_until(give_up_at)
-    raise NoAnswer(f"{endpoint} did not answer in time")
+    raise NoAnswer(f"{endpoint} did not respond in time")

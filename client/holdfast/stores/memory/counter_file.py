@@ -1,10 +1,9 @@
-"""The file of `memory:///path/to/file`: it keeps tokens rising from process to process, and refuses a second process.
+"""The counter file of `memory:///path`, which keeps tokens increasing across restarts and excludes other processes.
 
-Rules:
-* It contains the highest token that may have been given out. It is written to disk before any token up to it is used.
-* The file is locked while the process lives. If it is removed, for example by a cleaner of old files, it is written again. If
-  another file takes its place, this process has lost it together with all of its locks, because another process may have them.
-* Without a file, tokens begin as in every store that has no record of earlier ones (`forgotten.py`).
+* The file stores the highest token that may have been issued, and is synced before any of those tokens is used.
+* It stays locked while the process lives, and is recreated if deleted. If another file replaces it, this process loses all
+  its locks, because another process may now grant them.
+* If the file is missing, tokens start from the clock (`fence_recovery.py`).
 """
 
 from __future__ import annotations
@@ -19,20 +18,25 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 RESERVED_MAX: Final = 10_000
-"""Tokens that are reserved at once: one sync of the disk for each second of a busy process. If the file is lost, tokens continue
-from the clock (`forgotten.py`), which reserves as many for a second."""
+"""The maximum number of tokens reserved with one disk sync.
+
+This is about one second of a busy process, and equals the rate at which clock-derived tokens advance.
+"""
 
 RESERVED_FIRST: Final = 100
-"""And twice as many each time. The clock reserves so many in 10 ms, less than a process takes to start: however soon one follows
-the other, their tokens are never ahead of it."""
+"""The size of the first token reservation; each later one doubles.
+
+Clock-derived tokens advance this far in 10 ms, less than a process needs to start, so rapid restarts never outrun the
+clock.
+"""
 
 INCARNATIONS_MAX: Final = 1 << 21
-"""A file of version 0.1 holds how many processes have used it, and a smaller number than this. Each had 2^32 tokens."""
+"""The bound below which a stored number is a version 0.1 process count, worth 2^32 tokens each."""
 INCARNATION_BITS: Final = 32
 
 
 class CounterFile:
-    """The file at `path`, taken for this process. Raises `ValueError` with a sentence if it cannot be used."""
+    """An exclusively locked file that stores the highest reserved token. Opening an unusable one raises `ValueError`."""
 
     def __init__(self, path: Path, wall_ms: int) -> None:
         self._path: Final = path
@@ -42,7 +46,7 @@ class CounterFile:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
                 self.last: Final = next_fence(self._take(), wall_ms) - 1
-                """The highest token that others may have had."""
+                """The highest token that earlier processes may have issued."""
                 self.end: Final = self.reserve(self.last)
             except BaseException:
                 self.close()
@@ -51,7 +55,7 @@ class CounterFile:
             raise ValueError(f"{path} cannot be used: {error.strerror}") from error
 
     def reserve(self, needed: int) -> int:
-        """Write down that tokens up to `needed` are given out, and some more: up to the one that is returned. Raises `OSError`."""
+        """Durably reserve a batch of tokens beyond `needed` and return the highest; may raise `OSError`."""
         reserved = needed + self._more
         self._more = min(2 * self._more, RESERVED_MAX)
         _write(self._file, reserved)
@@ -60,7 +64,7 @@ class CounterFile:
         return reserved
 
     def why_lost(self) -> str | None:
-        """A sentence if another process may have these locks; None: the file keeps it out. Puts back one that was removed."""
+        """Return why this process no longer owns the counter file, or None. A deleted file is recreated."""
         try:
             if os.path.samestat(self._path.stat(), os.fstat(self._file)):
                 return None
@@ -70,19 +74,17 @@ class CounterFile:
             except FileExistsError:  # another process was faster
                 pass
             except OSError as error:
-                return f"{self._path} was removed, and cannot be put back ({error.strerror}): what it kept is lost"
+                return f"{self._path} was removed, and cannot be recreated ({error.strerror}); this process has lost its locks"
             else:
                 return None
-        return (
-            f"{self._path} was replaced, and another process may have its locks: they are lost here"
-        )
+        return f"{self._path} was replaced, possibly by another process; this process has lost its locks"
 
     def close(self) -> None:
-        """Let go of it. In a forked child this leaves the parent's lock as it is."""
+        """Close the counter file. In a forked child, the parent keeps its file lock."""
         os.close(self._file)
 
     def _take(self) -> int:
-        """Lock it, and read the highest token that may have been given out."""
+        """Lock the file and return the highest token that may have been issued."""
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -93,13 +95,13 @@ class CounterFile:
         text = os.pread(self._file, 64, 0).decode(errors="replace").strip()
         if text and not text.isdecimal():
             raise ValueError(
-                f"{self._path} is not a file of a memory store: it does not hold one number"
+                f"{self._path} is not a file of a memory store: it must contain one number; use another path"
             )
         number = int(text or 0)
         return number << INCARNATION_BITS if number < INCARNATIONS_MAX else number
 
     def _put_back(self) -> None:
-        """Locked and written before it has its name, so that nobody finds it free or empty. Raises `OSError`."""
+        """Recreate the deleted file, locking and writing it before it becomes visible; may raise `OSError`."""
         beside = self._path.with_name(f"{self._path.name}.{os.getpid()}")
         file = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -124,7 +126,7 @@ def _write(file: int, number: int) -> None:
 
 
 def _sync_folder(path: Path) -> None:
-    """The file itself may be new."""
+    """Sync the parent directory, so that a newly created file survives a crash."""
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(folder)

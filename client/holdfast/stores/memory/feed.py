@@ -1,6 +1,6 @@
-"""Events and history of a table in this process: the feed of a watch, and the history as a stream.
+"""Watch feeds and history exports of the memory store.
 
-Rule: a feed stores only a revision and reads the events from the table's event log, as at a node of a cluster.
+A feed stores only a revision, and reads its events from the lock table's event log.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import Record as TrailRecord
 
 RECORDS_PER_STEP_MAX: Final = 256
-"""Read at once: about two milliseconds."""
+"""The maximum number of events read while the table is locked; about two milliseconds of work."""
 
 
 class MemoryFeed:
-    """See `streams.Feed`. It hears everything, so that it never gives up for silence."""
+    """An event feed that reads the in-process event log. It never times out."""
 
     def __init__(self, node: MemoryNode, keeper: Timekeeper, prefix: str, after: int) -> None:
         self.revision: int = after
@@ -41,6 +41,7 @@ class MemoryFeed:
         self._subscription = node.watch(self._told)
 
     async def read(self, seconds: float) -> list[Record]:
+        """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
         while True:
             self._grown.clear()
             try:
@@ -53,30 +54,32 @@ class MemoryFeed:
                 events = events_under(self._prefixes, records)
                 self.revision = records[-1].revision
                 return [record_of(msgspec.to_builtins(each)) for each in events]
-            with self._keeper:  # also what only time brings is an event
+            with self._keeper:  # expiries produce events too
                 await self._grown.wait()
 
     def close(self) -> None:
+        """Unsubscribe from the lock table's events."""
         self._node.unwatch(self._subscription)
 
     def _next(self, machine: Machine) -> list[TrailRecord]:
         return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
 
     def _told(self) -> None:
-        # A loop that has ended reads no events.
+        # A closed loop has no reader to wake.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._grown.set)
 
 
 class MemoryStream:
-    """See `streams.Stream`."""
+    """A byte stream that yields the chunks of an in-process history export."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = pieces
 
     async def read(self, seconds: float) -> bytes:
+        """Return the next chunk of the export, or empty bytes at its end."""
         await asyncio.sleep(0)
         return next(self._pieces, b"")
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because an in-process export holds no connection."""

@@ -1,14 +1,10 @@
-"""The lock table of one process: the table that a cluster replicates, with a clock, threads and waiters around it.
+"""An in-process lock table with a clock, thread safety and asynchronous waiters.
 
-    caller -> submit -> an entry of the table -> its outcome, now or when its wait ends
-
-Rules:
-* One operation at a time: the table is changed and read under `_gate`, which nobody holds while waiting.
-* Before each operation, time advances in the table from one deadline to the next. So each lease and each wait ends at its own
-  time and in order. While a caller waits, a `Timekeeper` on its event loop does this.
-* Callers may be on any thread and any event loop. A caller that is cancelled leaves neither a waiter nor a grant without an
-  idempotency key.
-It knows neither addresses nor the calls of the API.
+* The table is read and changed under one mutex, which is never held while waiting.
+* Before each operation, table time advances deadline by deadline, so leases and waits expire in order. While a caller
+  waits, an `ExpiryTimer` on its event loop advances the time.
+* Callers may use any thread or event loop. A cancelled caller leaves no waiter behind, and no grant unless it has a request
+  id.
 """
 
 from __future__ import annotations
@@ -43,19 +39,18 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 NAME: Final = "memory"
-"""Of the one node that there is."""
+"""The node name that the memory store reports."""
 TERM: Final = 1
 BOOT: Final = 1
 MICROSECOND_IN_MS: Final = 0.001
-"""An instant that was computed from a deadline may lie below it by the last bit of a float: then it counts as reached."""
+"""The tolerance that lets a deadline count as reached despite floating-point rounding."""
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class Tokens:
-    """Which tokens a table gives out: those after `last`, up to `end`. To go beyond, up to some token, it asks for `more`, and gets
-    the next end."""
+    """The tokens that a table may issue: above `last`, up to `end`. `more(token)` extends the range and returns its new end."""
 
     last: int = 0
     end: int = INTEGER_MAX
@@ -63,7 +58,7 @@ class Tokens:
 
 
 class Waiting:
-    """An acquire that stands in the queue, and the caller that waits for it. `outcome`: once it is decided."""
+    """A queued acquire, with the future on which its caller waits for the outcome."""
 
     __slots__ = ("future", "loop", "operation", "outcome", "sequence")
 
@@ -75,9 +70,9 @@ class Waiting:
         self.future: asyncio.Future[None] = self.loop.create_future()
 
     def decided(self, outcome: Outcome) -> None:
-        """From any thread."""
+        """Store the outcome and wake the waiting caller. Safe from any thread."""
         self.outcome = outcome
-        # A loop that has ended has no waiters; the holds of its session end with the lease.
+        # A closed loop has no caller to wake. The session's holds expire with its lease.
         with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(self._wake)
 
@@ -87,8 +82,11 @@ class Waiting:
 
 
 class MemoryNode:
-    """`clock`: the time of its leases. `wall_ms`: Unix milliseconds, written into the history for people and for nothing else.
-    `why_lost`: a sentence if another process may have the same locks; then nothing is granted nor renewed here."""
+    """A thread-safe lock table that runs inside the process.
+
+    `clock` times the leases, and `wall_ms` only timestamps the history. While `why_lost` returns a reason, another process
+    may own the same locks, and every operation is refused.
+    """
 
     def __init__(
         self,
@@ -107,21 +105,21 @@ class MemoryNode:
         self._machine = Machine(self.limits)
         self._tokens = tokens or Tokens()
         state = self._machine.state
-        # Tokens up to this one belong to processes before: how their holds ended is not known here.
+        # Earlier processes issued the tokens up to this one, so their outcomes are unknown.
         state.last_token = state.history.horizon = self._tokens.last
         self._began = clock.now()
-        self._counted_ms = 0  # of the clock, since it began
+        self._counted_ms = 0  # clock time already applied to the table
         self._sequence = 0
         self._waiting: dict[int, Waiting] = {}
         self._keepers: dict[object, Callable[[], object]] = {}
-        self._alarm_ms = -1  # the first deadline that the keepers know of, in the table's time
+        self._alarm_ms = -1  # the earliest deadline known to the listeners, in table time
         self._watchers: dict[object, Callable[[], object]] = {}
-        self._apply(0)  # the first stamp of a term does not count
+        self._apply(0)  # the table ignores the elapsed time of a term's first entry
 
     # -- callers
 
     def submit(self, operation: Operation) -> Outcome | Waiting:
-        """The outcome, or what to `wait` for. The latter on an event loop only."""
+        """Apply an operation and return its outcome, or a `QueuedAcquire` for `wait`. Queuing needs a running event loop."""
         with self._gate:
             lost = self._why_lost()
             if lost is not None:
@@ -129,7 +127,7 @@ class MemoryNode:
             return self._submit(operation)
 
     async def wait(self, waiting: Waiting) -> Outcome:
-        """The outcome of an acquire that stands in the queue. Being cancelled takes it out."""
+        """Wait for the outcome of a queued acquire. Cancellation withdraws the acquire."""
         try:
             await waiting.future
         except asyncio.CancelledError:
@@ -140,19 +138,19 @@ class MemoryNode:
         return waiting.outcome
 
     def read(self, look: Callable[[Machine], T]) -> T:
-        """What `look` sees in the table. It must not change it, nor keep anything of it."""
+        """Run a query on the lock table under the mutex. The query must not change the table or keep references into it."""
         with self._gate:
             self._let_time_pass()
             return look(self._machine)
 
     def raise_floor(self, floor: int) -> None:
-        """Every token from now on is above it."""
+        """Make all future tokens greater than `floor`."""
         with self._gate:
             state = self._machine.state
             state.last_token = max(state.last_token, floor)
 
     def expire(self, session: str) -> None:
-        """For tests: the lease of this session is over now. Raises `KeyError` if it is not open."""
+        """Expire a session's lease immediately, for tests; raise `KeyError` if the session is not open."""
         with self._gate:
             self._let_time_pass()
             state = self._machine.state
@@ -161,34 +159,42 @@ class MemoryNode:
             state.deadlines.add_session(ending)
             self._apply(0)
 
-    # -- who follows it
+    # -- listeners
 
     def watch(self, told: Callable[[], object]) -> object:
-        """`told` is called, on any thread and with the table locked, whenever something has happened. Ended by `unwatch`."""
+        """Register a callback for new events and return a handle for `unwatch`.
+
+        The callback runs on any thread, with the table locked.
+        """
         with self._gate:
             number = object()
             self._watchers[number] = told
             return number
 
     def unwatch(self, number: object) -> None:
+        """Remove an event callback by its handle."""
         with self._gate:
             self._watchers.pop(number, None)
 
     def keep_time(self, wake: Callable[[], object]) -> object:
-        """`wake` is called like that when there is an earlier deadline than `next_deadline` said. Ended by `keep_no_time`."""
+        """Register a callback for when the next deadline moves earlier, and return its handle.
+
+        The callback runs on any thread, with the table locked.
+        """
         with self._gate:
             number = object()
             self._keepers[number] = wake
             return number
 
     def keep_no_time(self, number: object) -> None:
+        """Remove a deadline callback by its handle."""
         with self._gate:
             self._keepers.pop(number, None)
             if not self._keepers:
                 self._alarm_ms = -1
 
     def next_deadline(self) -> float:
-        """The instant at which something may end next; infinity if nothing does."""
+        """Return the clock time of the next possible expiry, or infinity if there is none."""
         with self._gate:
             self._let_time_pass()
             due_ms = self._due_ms()
@@ -199,11 +205,11 @@ class MemoryNode:
             since_ms = self._counted_ms - self._machine.cluster_time_ms
             return self._began + (due_ms + since_ms) / MS_PER_SECOND
 
-    # -- inside: the gate is held
+    # -- called with the mutex held
 
     def _submit(self, operation: Operation) -> Outcome | Waiting:
         state = self._machine.state
-        # This operation takes one at most, and later every waiter one, whatever happens then.
+        # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
         needed = state.last_token + len(state.waiters) + 2
         if needed > self._tokens.end:
             self._tokens.end = self._tokens.more(needed)
@@ -211,14 +217,14 @@ class MemoryNode:
         self._let_time_pass()
         outcome = self._apply(0, operation)
         if outcome is None:
-            raise AssertionError("the table gave no outcome")
+            raise AssertionError("the lock table returned no outcome for a submitted operation")
         if type(outcome) is not Queued:
             return outcome
         waiting = self._waiting[sequence] = Waiting(sequence, operation)
         return waiting
 
     def _apply(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
-        """One entry: time that has passed, and at most one operation, whose outcome is returned."""
+        """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""
         machine, sequence = self._machine, self._sequence
         operations = () if operation is None else ((Origin(NAME, BOOT, sequence), operation),)
         last_revision = machine.event_log.last_revision
@@ -241,7 +247,7 @@ class MemoryNode:
         return own
 
     def _let_time_pass(self) -> None:
-        """Advance the table by the time that has passed, deadline by deadline."""
+        """Advance the table to the current time, one deadline at a time."""
         passed_ms = (self.clock.now() - self._began) * MS_PER_SECOND + MICROSECOND_IN_MS
         left_ms = int(passed_ms) - self._counted_ms
         if left_ms <= 0:
@@ -253,18 +259,18 @@ class MemoryNode:
             if left_ms < until_due_ms:
                 state.cluster_time_ms += left_ms
                 return
-            # An entry for the millisecond in which something ends. Before it nothing happens, however long that is.
+            # Skip to the millisecond of the next expiry; nothing happens before it.
             state.cluster_time_ms += until_due_ms - 1
             self._apply(1)
             left_ms -= until_due_ms
 
     def _due_ms(self) -> int | None:
-        """When something may end next, in the table's time, which stands still where nothing can."""
+        """Return the next deadline in table time, or None. Table time stands still without deadlines."""
         machine = self._machine
         return machine.next_deadline_ms if machine.has_deadlines else None
 
     def _abandon(self, waiting: Waiting) -> None:
-        """The caller was cancelled. Its request may have been granted without its knowledge."""
+        """Withdraw a cancelled caller's acquire, or release its unseen grant if it has no request id."""
         with self._gate:
             if self._waiting.pop(waiting.sequence, None) is not None:
                 self._submit(Withdraw(NAME, BOOT, waiting.sequence))
@@ -276,7 +282,7 @@ class MemoryNode:
 
 
 class Timekeeper:
-    """Advances the time of a table while callers of one event loop wait inside of `with`."""
+    """A context manager that expires leases and waits on time while callers of one event loop are inside it."""
 
     def __init__(self, node: MemoryNode) -> None:
         self._node = node
@@ -290,10 +296,10 @@ class Timekeeper:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._inside -= 1  # the task ends by itself at the next deadline; often another caller waits before that
+        self._inside -= 1  # the task lives until the next deadline, for the next waiter
 
     def stop(self) -> None:
-        """No caller waits."""
+        """Cancel the background task that advances the table's time."""
         if self._task is not None:
             self._task.cancel()
 
@@ -301,7 +307,7 @@ class Timekeeper:
         loop, earlier = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
-            # A loop that has ended keeps no time; others do, for those who wait on theirs.
+            # This loop may be closed. Other loops have their own timers.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(earlier.set)
 

@@ -1,11 +1,10 @@
-"""Locks in the memory of this process: for threads, event loops, tests, and programs that consist of one process.
+"""The registry of in-process lock tables behind `memory://` addresses.
 
-Rules:
-* `memory://` is one table for the whole process, `memory://name` one for each name. Clients on any thread or loop share it. It is
-  the lock table of a cluster (`holdfast.table`) and supports all calls.
-* `memory:///path/to/file` stores in the file which tokens were given out, so that tokens rise after a restart. The file is locked
-  while the process lives. A second process is refused, because it would have separate locks under the same names.
-* A forked child starts with empty tables, without its parent's holds.
+* `memory://` is one table for the process, and `memory://name` one for each name. Clients on any thread or loop share it.
+  It is the cluster's lock table, and supports all lock calls.
+* `memory:///path` keeps tokens increasing across restarts. A second process is refused, because it would grant the same
+  keys independently.
+* A forked child starts with empty tables.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """What runs behind an address."""
+    """The lock table and the optional counter file of one `memory://` address."""
 
     node: MemoryNode
     file: CounterFile | None = None
@@ -40,14 +39,14 @@ _opening = threading.Lock()
 
 
 def open_memory(address: StoreAddress, clock: Clock) -> MemoryTransport:
-    """A client's way to the table of an address. `clock`: the client's. Raises `ValueError` if its file cannot be used."""
+    """Return a transport to the lock table at a `memory://` address; raise `ValueError` if its file is unusable."""
     node = node_of(address.url)
     node.raise_floor(address.fence_floor)
     return MemoryTransport(node, clock)
 
 
 def node_of(url: str) -> MemoryNode:
-    """The table of an address. Raises `ValueError` if its file cannot be used."""
+    """Return the lock table at a `memory://` URL, creating it on first use; raise `ValueError` if its file is unusable."""
     path = memory_file(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
     with _opening:
@@ -66,12 +65,12 @@ def _node(file: CounterFile | None) -> MemoryNode:
 
 
 def _wall_ms() -> int:
-    """For people who read the history; nothing compares it."""
+    """Return the Unix time in milliseconds. Leases never depend on it."""
     return time.time_ns() // 1_000_000
 
 
 def _forget_parent() -> None:
-    """In a forked child. The parent keeps its files: closing this copy does not unlock them."""
+    """Drop the parent's tables in a forked child. Closing the child's descriptors keeps the parent's file locks."""
     global _opening  # noqa: PLW0603 - it may have been held by a thread that is not here
     _opening = threading.Lock()
     for each in _tables.values():

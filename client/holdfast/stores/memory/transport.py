@@ -1,7 +1,6 @@
-"""The calls of the API on a table in this process: the transport of a client whose locks are in memory.
+"""The transport for the memory store, which executes typed requests on an in-process lock table.
 
-Rule: `holdfast.protocol` checks bodies, makes operations and builds responses. So a caller gets the same responses as from a node
-of a cluster. Calls that only a cluster supports (other nodes, backups) are refused with a sentence.
+`holdfast.protocol` validates requests and builds responses, so they equal those of a cluster node.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ SESSION_ID_BYTES: Final = 16
 
 
 class MemoryTransport:
-    """One client's way to a table (the ports `Transport`, `Streaming` and `Feeding`). `clock`: the client's."""
+    """One client's transport to an in-process lock table."""
 
     def __init__(self, node: MemoryNode, clock: Clock) -> None:
         self._node = node
@@ -60,6 +59,7 @@ class MemoryTransport:
         self._is_closed = False
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+        """Execute one request on the lock table and return its response."""
         self._check_open()
         sent_at = self._clock.now()
         await asyncio.sleep(0)  # without I/O, a caller in a loop would starve other tasks
@@ -70,19 +70,20 @@ class MemoryTransport:
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
-            raise NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s") from error
+            raise NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s") from error
         return Answer(msgspec.to_builtins(body), sent_at, endpoint)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> MemoryFeed:
-        """See `streams.Feeding`."""
+        """Open a feed of the table's events under `prefix`."""
         begin = self._read_or_refuse(
             endpoint, lambda machine: begin_after(machine.event_log, after)
         )
         return MemoryFeed(self._node, self._keeper, prefix, begin)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> MemoryStream:
+        """Start exporting the table's event log after a revision."""
         return MemoryStream(self._read_or_refuse(endpoint, partial(_export, after=after)))
 
     def _read_or_refuse(self, endpoint: str, query: Callable[[Machine], T]) -> T:
@@ -93,7 +94,7 @@ class MemoryTransport:
             raise refusal(problem_response(problem, self._clock.now(), endpoint)) from None
 
     async def aclose(self) -> None:
-        """The table belongs to the process."""
+        """Close this transport. The lock table lives on for other clients."""
         self._is_closed = True
         self._keeper.stop()
 
@@ -101,10 +102,10 @@ class MemoryTransport:
         if self._is_closed:
             raise ClientClosed("the client was closed")
 
-    # -- inside
+    # -- request execution
 
     async def _act(self, call: Call, request: Request, seconds: float) -> msgspec.Struct:
-        """Raises `Problem`, `TimeoutError`."""
+        """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
         outcome = node.submit(call.operation(request, _new_session, node.limits))
         if isinstance(outcome, Waiting):
@@ -116,7 +117,7 @@ class MemoryTransport:
         raise problem_of(outcome, session_ref)
 
     async def _look(self, request: Request) -> msgspec.Struct | dict[str, Any]:
-        """Raises `Problem`."""
+        """Execute a read-only request; may raise `Problem`."""
         if isinstance(request, bodies.HistoryBody):
             return await self._history(request)
         return self._node.read(partial(_query_table, request))
@@ -125,7 +126,7 @@ class MemoryTransport:
         read = operations.read_history(body, wire.LIST_LIMIT_MAX)
         search = HistorySearch(read)
         while not self._node.read(lambda machine: search.step(machine.event_log)):  # noqa: ASYNC110
-            await asyncio.sleep(0)  # not to wait for anything: others run in between
+            await asyncio.sleep(0)  # let other tasks run between search steps
         records = [record_view(each) for each in search.found]
         first, last = self._node.read(
             lambda machine: (machine.event_log.first_revision, machine.event_log.last_revision)
