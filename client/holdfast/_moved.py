@@ -31,17 +31,17 @@ MOVED: Final = {
 """The current module path for each old import path."""
 
 
-class _Finder:
+class _AliasFinder:
     """An import finder for old module paths. It is consulted last, so other imports cost nothing extra."""
 
     @staticmethod
     def find_spec(
         name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return ModuleSpec(name, _Loader()) if name in MOVED else None  # type: ignore[arg-type]
+        return ModuleSpec(name, _AliasLoader()) if name in MOVED else None  # type: ignore[arg-type]
 
 
-class _Loader:
+class _AliasLoader:
     @staticmethod
     def create_module(spec: ModuleSpec) -> None:
         """Let Python create a default module, which `exec_module` then replaces."""
@@ -53,4 +53,4 @@ class _Loader:
 
 def install() -> None:
     """Register the import hook that resolves the old module paths."""
-    sys.meta_path.append(_Finder)
+    sys.meta_path.append(_AliasFinder)

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
 from holdfast.connection.attempts import Answer
-from holdfast.connection.requester import SESSION_GONE_CODES, refusal
+from holdfast.connection.requester import SESSION_GONE_CODES, error_from_response
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
 from holdfast.keys import named, why_no_key
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.granted import Granted
-from holdfast.sessions.lease import Bound
+from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from holdfast.sessions.session import Session
     from holdfast.settings import Settings
 
-REPLACEMENTS_MAX: Final = 3
+SESSION_REPLACEMENTS_MAX: Final = 3
 """The number of sessions that an acquire may replace before it raises `SessionLost`, once its wait is over."""
 REPLACEMENT_PAUSE_SECONDS: Final = 0.1
 """The base backoff before opening a replacement session; it doubles up to one second."""
-START_PAUSE_SECONDS: Final = 0.5
+STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between attempts to reach a cluster that may still be starting."""
 
 
@@ -70,17 +70,17 @@ class Acquirer:
     async def acquire(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> Grant:
         """Acquire the keys for a task or thread, and return a grant that is currently valid."""
         for key in keys:
-            if (why_not := why_no_key(key)) is not None:
-                raise BadRequest(f"the key {key!r} {why_not}", detail=why_not, field="key")
+            if (reason := why_no_key(key)) is not None:
+                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
         holds = self._holds
         is_holding = holder in holds.counts
         if is_holding:
-            if options.reentrant and (held := holds.re_entered(keys, options, holder)) is not None:
+            if options.reentrant and (held := holds.try_reenter(keys, options, holder)) is not None:
                 held._is_unclean_on_error |= options.unclean_on_error
                 return held
             holds.refuse_reentry(keys, options, holder, self._settings.owner)
         context = self._contexts.of(holder, options.context, is_holding)
-        now = asked_at = wait_until = self._clock.now()
+        now = started_at = wait_until = self._clock.now()
         own_ttl = None
         if options is not DEFAULTS:
             own_ttl = options.session_ttl(self._settings.ttl)
@@ -88,13 +88,13 @@ class Acquirer:
         replaced = 0
         while True:
             try:
-                session = self._sessions.at_hand(now) if own_ttl is None else None
+                session = self._sessions.ready_shared_session(now) if own_ttl is None else None
                 if session is None:
                     self._check_open()
                     session = await self._sessions.session(own_ttl)
             except Unreachable as error:
                 if not replaced:
-                    if await self._may_start(error, options, asked_at):
+                    if await self._wait_for_startup(error, options, started_at):
                         continue
                     raise
                 # The previous session may have been granted the lock before it ended.
@@ -109,23 +109,23 @@ class Acquirer:
                     f"{named(keys)} was not requested, because no session could be opened: {error}"
                 ) from error
             try:
-                answer = await session.acquire(keys, wait_until, context, options)
-                if isinstance(answer, Granted):
-                    grant = self._grant(session, answer, options, holder)
+                response = await session.acquire(keys, wait_until, context, options)
+                if isinstance(response, Granted):
+                    grant = self._register_grant(session, response, options, holder)
                     if grant is not None:
                         return grant
             finally:
                 if own_ttl is not None:
                     session.retire()  # a dedicated session ends with its only hold
             now = self._clock.now()
-            if isinstance(answer, Answer) and _is_final(answer):
-                if not (_is_timeout(answer) and now < wait_until):
-                    raise refusal(answer, keys)
+            if isinstance(response, Answer) and _is_final_refusal(response):
+                if not (_is_wait_timeout(response) and now < wait_until):
+                    raise error_from_response(response, keys)
                 self._check_open()
             else:
                 self._check_open()
                 replaced += 1
-                if replaced > REPLACEMENTS_MAX and now >= wait_until:
+                if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
                     raise SessionLost(
                         "the session ended repeatedly during the acquire; retry, or raise ttl"
                     )
@@ -133,16 +133,18 @@ class Acquirer:
                 await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
                 now = self._clock.now()
 
-    async def _may_start(self, error: Unreachable, options: LockOptions, asked_at: float) -> bool:
+    async def _wait_for_startup(
+        self, error: Unreachable, options: LockOptions, started_at: float
+    ) -> bool:
         """Sleep and return True if a waiting acquire should retry because the cluster may still be starting."""
         now = self._clock.now()
-        is_waiting = options.wait_seconds > 0 and error._may_come
-        if not (is_waiting and now < asked_at + self._settings.timeout):
+        is_waiting = options.wait_seconds > 0 and error._may_be_starting
+        if not (is_waiting and now < started_at + self._settings.timeout):
             return False
-        await self._clock.sleep_until(now + START_PAUSE_SECONDS)
+        await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)
         return True
 
-    def _grant(
+    def _register_grant(
         self, session: Session, granted: Granted, options: LockOptions, holder: object
     ) -> Grant | None:
         """Create and register a grant; if it arrived after the session ended, release it and return None."""
@@ -150,43 +152,43 @@ class Acquirer:
         lease.seen(granted.sent_at, granted.remaining)
         now = self._clock.now()
         if now >= lease.deadline or (not session.is_open and session.ended.done()):
-            session.give_back(granted.token)
+            session.release_unused(granted.token)
             return None
         bound = None
         make = self._make_grant
         if options is not DEFAULTS:
-            hooks = options.hooks.and_those(hooks)
-            bound = _bound(options, now) if options.is_bounded else None
+            hooks = options.hooks.merged_with(hooks)
+            bound = _build_time_limit(options, now) if options.is_bounded else None
             if options.mode != "exclusive":
-                make = _new_shared
+                make = _new_shared_grant
         grant = make()
         grant._begin(granted, lease, bound, self._clock, holder, hooks)
         grant._session = session
         grant._is_attempt = type(options) is AttemptOptions
         grant._is_unclean_on_error = options.unclean_on_error
-        session.hold(grant)
+        session.register_hold(grant)
         self._holds.add(grant)
         return grant
 
 
-def _new_shared() -> Grant:
+def _new_shared_grant() -> Grant:
     return SharedGrant.__new__(SharedGrant)
 
 
-def _bound(options: LockOptions, now: float) -> Bound:
-    return Bound(
+def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:
+    return HoldTimeLimit(
         now,
         math.inf if options.max_hold is None else options.max_hold,
         math.inf if options.progress_within is None else options.progress_within,
     )
 
 
-def _is_final(answer: Answer) -> bool:
+def _is_final_refusal(response: Answer) -> bool:
     """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
-    code = answer.code
+    code = response.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
 
 
-def _is_timeout(answer: Answer) -> bool:
+def _is_wait_timeout(response: Answer) -> bool:
     """Return whether the response says that the wait for the lock timed out."""
-    return answer.code == wire.Code.WAIT_TIMEOUT
+    return response.code == wire.Code.WAIT_TIMEOUT

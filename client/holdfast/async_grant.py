@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast import wire
-from holdfast.connection.requester import refusal
+from holdfast.connection.requester import error_from_response
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
 from holdfast.keys import keys_of, named
@@ -33,10 +33,12 @@ async def checkpoint(grant: Grant, value: str) -> None:
     """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
     check_text("a checkpoint", value)
     grant._notes += 1
-    session = _session_holding(grant)
-    answer = await session.ask(bodies.CheckpointBody(session.id, grant.token, value, grant._notes))
-    if answer.code is not None:
-        await _raise_refusal(session, grant, answer)
+    session = _require_held_session(grant)
+    response = await session.ask(
+        bodies.CheckpointBody(session.id, grant.token, value, grant._notes)
+    )
+    if response.code is not None:
+        await _raise_refusal(session, grant, response)
 
 
 async def complete(
@@ -56,10 +58,10 @@ async def store_result(
     grant: Grant, result: str, retain_ms: int, keys: list[str] | None = None
 ) -> None:
     """Complete the hold with a checked result."""
-    session = _session_holding(grant)
+    session = _require_held_session(grant)
     if (refused := await session.complete(grant, result, retain_ms, keys)) is not None:
         await _raise_refusal(session, grant, refused)
-    session.ended_by_holder(grant)
+    session.mark_completed(grant)
 
 
 def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str] | None:
@@ -77,7 +79,7 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
     return keys if len(keys) < len(grant.keys) else None
 
 
-def _session_holding(grant: Grant) -> Session:
+def _require_held_session(grant: Grant) -> Session:
     grant._raise_if_lost()
     if grant._state != "held":
         raise RuntimeError("cannot use this grant: its lock was already released or completed")
@@ -85,23 +87,23 @@ def _session_holding(grant: Grant) -> Session:
     return session
 
 
-async def _raise_refusal(session: Session, grant: Grant, answer: Answer) -> NoReturn:
-    _lose_if_over(session, grant, answer)
+async def _raise_refusal(session: Session, grant: Grant, response: Answer) -> NoReturn:
+    _mark_lost_if_ended(session, grant, response)
     await asyncio.sleep(
         0
     )  # delivers the cancellation of the body, whose block then raises LockLost
     grant._raise_if_lost()
-    raise refusal(answer, grant.keys)
+    raise error_from_response(response, grant.keys)
 
 
-def _lose_if_over(session: Session, grant: Grant, answer: Answer) -> None:
-    if answer.code != wire.Code.NOT_HELD:
+def _mark_lost_if_ended(session: Session, grant: Grant, response: Answer) -> None:
+    if response.code != wire.Code.NOT_HELD:
         return
-    ended = str(answer.body.get("ended") or "over")
+    ended = str(response.body.get("ended") or "over")
     if ended == "forced":
-        session.forced(grant.token)
+        session.handle_forced_release(grant.token)
     else:
-        session.lose(grant, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
+        session.mark_lost(grant, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
 
 
 class SharedGrant(Grant):

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast.acquiring import Acquirer
 from holdfast.async_grant import new_grant
 from holdfast.cluster_calls import ClusterCalls
-from holdfast.connection.attempts import LateTransport, Steering
-from holdfast.connection.http import Encoding, Endpoints, HttpTransport
+from holdfast.connection.attempts import LazyTransport, Steering
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.http import Encoding, HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.decorator import OnHeld, P, R, function_name, locked_async, report_doubt, wait_of
@@ -27,7 +28,7 @@ from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_failure
 from holdfast.keys import keys_of
-from holdfast.late_writes import LateWrites
+from holdfast.late_writes import LateWriteReporter
 from holdfast.lock import Lock
 from holdfast.once import OnceFunction, OnceKeywords, check_usage
 from holdfast.options import (
@@ -42,7 +43,7 @@ from holdfast.options import (
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import Contexts, ThreadHolder
 from holdfast.runtime.event_loop import ClientLoop
-from holdfast.sessions.caller_requests import Asked, ask
+from holdfast.sessions.caller_requests import AcquireRecord, ask
 from holdfast.sessions.holds import Holds, report_nothing_released
 from holdfast.sessions.pool import Sessions
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
@@ -144,11 +145,11 @@ class AsyncClient(ClusterCalls):
         self._clock = self._ports.clock
         self._is_closed = False
         self._make_grant = make_grant
-        self._outside = ThreadHolder()  # the holder for calls from outside of any task
-        self._start(self._ports.transport or _transport(settings, self._ports))
+        self._taskless_holder = ThreadHolder()  # the holder for calls from outside of any task
+        self._init_process_state(self._ports.transport or _transport(settings, self._ports))
         forks.on_fork(self)
 
-    def _start(self, transport: Transport) -> None:
+    def _init_process_state(self, transport: Transport) -> None:
         """Create the per-process state: endpoints, sessions and the hold registry."""
         settings, ports = self._settings, self._ports
         endpoints = Endpoints(settings.endpoints, ports.draw)
@@ -161,7 +162,7 @@ class AsyncClient(ClusterCalls):
             self._holds,
             ttl=settings.ttl,
             owner=settings.owner,
-            patience=settings.timeout,
+            request_timeout=settings.timeout,
             new_session_id=ports.new_session_id,
             on_renewed=settings.on_renewed,
         )
@@ -173,7 +174,7 @@ class AsyncClient(ClusterCalls):
         # For `Lock` and the blocking client. `holder`: a task, or the object that stands for a thread.
         self._acquire = self._acquirer.acquire
         self._task = self._loop.arrive
-        self._late_writes = LateWrites(self._requester, self._sessions)
+        self._late_writes = LateWriteReporter(self._requester, self._sessions)
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
         self._finalizer = weakref.finalize(self, self._sessions.abandon)
         self._finalizer.atexit = False
@@ -191,8 +192,8 @@ class AsyncClient(ClusterCalls):
         forks.keep_for_ever(self._sessions, self._loop)
         # Opened at the first use: stores have fork handlers too, which may run after this one.
         settings, ports = self._settings, self._ports
-        transport = ports.transport or LateTransport(partial(_transport, settings, ports))
-        self._start(transport)
+        transport = ports.transport or LazyTransport(partial(_transport, settings, ports))
+        self._init_process_state(transport)
 
     # -- locks
 
@@ -409,8 +410,8 @@ class AsyncClient(ClusterCalls):
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        asked = ask(self._holds.client, key)
-        return self._acquire_plain(key, wait, max_hold, self._caller(), asked)
+        record = ask(self._holds.client, key)
+        return self._acquire_plain(key, wait, max_hold, self._caller(), record)
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. It never raises.
@@ -518,7 +519,7 @@ class AsyncClient(ClusterCalls):
         wait: float | None,
         max_hold: float | None,
         holder: object,
-        asked: Asked,
+        record: AcquireRecord,
     ) -> bool:
         options = DEFAULTS
         if wait != 0.0 or max_hold is not None:
@@ -529,8 +530,8 @@ class AsyncClient(ClusterCalls):
         except NotAcquired as error:
             report_doubt(error)
             return False
-        self._holds.mark_plain(grant)
-        asked.token = grant.token
+        self._holds.mark_manual(grant)
+        record.token = grant.token
         return True
 
     async def _release_plain(self, key: str, holder: object) -> bool:
@@ -547,9 +548,9 @@ class AsyncClient(ClusterCalls):
     def _caller(self) -> object:
         """Return the current task as the lock holder, or one shared holder for calls made outside any task."""
         try:
-            return self._loop.task() or self._outside
+            return self._loop.task() or self._taskless_holder
         except RuntimeError:  # no event loop runs here
-            return self._outside
+            return self._taskless_holder
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.

@@ -13,10 +13,10 @@ import msgspec
 from holdfast import wire
 from holdfast.async_grant import check_retain, check_text
 from holdfast.connection.attempts import NoAnswer, NotSent
-from holdfast.connection.http import Endpoints
-from holdfast.connection.requester import ATTEMPT_SECONDS, refusal, unreachable
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.requester import ATTEMPT_SECONDS, error_from_response, unreachable
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
-from holdfast.export import export
+from holdfast.export import download_event_log
 from holdfast.keys import check_key
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import NodeReportBody, Request, StatusBody
@@ -25,7 +25,7 @@ from holdfast.results.explanation import explanation_of
 from holdfast.results.locks import cluster_of, lock_of, page_of
 from holdfast.results.records import history_page_of, wall_ms
 from holdfast.results.reports import report_of
-from holdfast.watch import Source, Watch
+from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from holdfast.results.reports import NodeReport
     from holdfast.settings import Ports, Settings
 
-Seen = TypeVar("Seen")
+T = TypeVar("T")
 
-HISTORY_PAGE: Final = 500
+HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
 
 
@@ -75,7 +75,9 @@ class ClusterCalls:
             The status or the error of each endpoint.
         """
         self._check_open()
-        return await self._ask_each(StatusBody(), lambda answer: cluster_of(answer.body))
+        return await self._query_all_endpoints(
+            StatusBody(), lambda response: cluster_of(response.body)
+        )
 
     async def reports(self) -> dict[str, NodeReport | HoldfastError]:
         """Fetch the diagnostic report of the node at every configured endpoint.
@@ -85,24 +87,24 @@ class ClusterCalls:
         """
         self._check_open()
 
-        def report(answer: Answer) -> NodeReport:
-            return report_of(answer.body, answer.sent_at, self._ports.clock.now())
+        def report(response: Answer) -> NodeReport:
+            return report_of(response.body, response.sent_at, self._ports.clock.now())
 
-        return await self._ask_each(NodeReportBody(), report)
+        return await self._query_all_endpoints(NodeReportBody(), report)
 
-    async def _ask_each(
-        self, request: Request, understand: Callable[[Answer], Seen]
-    ) -> dict[str, Seen | HoldfastError]:
+    async def _query_all_endpoints(
+        self, request: Request, parse: Callable[[Answer], T]
+    ) -> dict[str, T | HoldfastError]:
         """Send a request to all endpoints concurrently, without retries or failover."""
         seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
         transport = self._requester.transport
 
-        async def query(endpoint: str) -> Seen | HoldfastError:
+        async def query(endpoint: str) -> T | HoldfastError:
             try:
-                answer = await transport.attempt(endpoint, request, seconds=seconds)
-                return understand(answer) if answer.code is None else refusal(answer)
+                response = await transport.attempt(endpoint, request, seconds=seconds)
+                return parse(response) if response.code is None else error_from_response(response)
             except (NotSent, NoAnswer) as error:
-                if isinstance(error, NotSent) and not error.may_come:
+                if isinstance(error, NotSent) and not error.may_be_starting:
                     return unreachable(error)
                 return Unreachable(str(error))  # omit the hint on starting a cluster
 
@@ -271,7 +273,7 @@ class ClusterCalls:
         after: int | None = 0
         while after is not None:
             page = await self.history_page(
-                key, since=since, until=until, after=after, limit=HISTORY_PAGE
+                key, since=since, until=until, after=after, limit=HISTORY_PAGE_SIZE
             )
             for record in page.records:
                 yield record
@@ -292,7 +294,7 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         self._check_open()
-        return export(self._source(), after)
+        return download_event_log(self._source(), after)
 
     # -- for operators
 
@@ -322,7 +324,7 @@ class ClusterCalls:
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force([token], request, Forced((), 0))
+            return await self._force_tokens([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused(
@@ -330,24 +332,24 @@ class ClusterCalls:
             )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force(tokens[:1], request, Forced((), 0))
+            return await self._force_tokens(tokens[:1], request, Forced((), 0))
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
         while tokens:
-            ended = await self._force(tokens, request, ended)
+            ended = await self._force_tokens(tokens, request, ended)
             newest = newest or ended.floor
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
 
-    async def _force(self, tokens: list[int], request: Request, before: Forced) -> Forced:
+    async def _force_tokens(self, tokens: list[int], request: Request, before: Forced) -> Forced:
         """Force-release each token with its own request, and merge the results into `before`."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None
         for each in tokens:
             try:
-                body = await self._act(msgspec.structs.replace(request, token=each))
+                body = await self._request_or_raise(msgspec.structs.replace(request, token=each))
             except HoldfastError as error:
                 if isinstance(error, Refused) and error.code == wire.Code.NOT_HELD:
                     not_held = error
@@ -397,34 +399,34 @@ class ClusterCalls:
             check_text("a result", result)
         retain_ms = None if retain is None else check_retain(retain)
         request = bodies.ResolveBody(key, token, reason, operator, result, retain_ms)
-        return bool((await self._act(request))["resolved"])
+        return bool((await self._request_or_raise(request))["resolved"])
 
     # -- requests
 
     async def _read(self, request: Request) -> Any:
         try:
-            return await self._act(request)
+            return await self._request_or_raise(request)
         except UnknownOutcome as error:  # a read has no effect, so its outcome cannot be unknown
             raise Unreachable(str(error)) from error
 
-    async def _act(self, request: Request) -> Any:
+    async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
         give_up_at = self._requester.clock.now() + self._settings.timeout
-        answer = (await self._requester.ask(request, give_up_at=give_up_at)).answer
-        if answer.code is not None:
-            raise refusal(answer)
-        return answer.body
+        response = (await self._requester.ask(request, give_up_at=give_up_at)).response
+        if response.code is not None:
+            raise error_from_response(response)
+        return response.body
 
-    def _source(self) -> Source:
+    def _source(self) -> EventSource:
         endpoints = Endpoints(self._settings.endpoints, self._ports.draw)
         clock, draw = self._ports.clock, self._ports.draw
-        return Source(
+        return EventSource(
             self._requester.transport,
             endpoints,
             clock,
             draw,
             self._settings.timeout,
-            has_answered=self._requester.has_answered,
+            has_responded=self._requester.has_responded,
         )
 
     def _check_open(self) -> None:

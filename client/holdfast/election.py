@@ -38,7 +38,7 @@ class Leader:
     epoch: int
 
 
-class Elector(Protocol):
+class ElectionClient(Protocol):
     """The client methods that an election uses."""
 
     def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> Lock[AsyncGrant]:
@@ -56,7 +56,7 @@ class Elector(Protocol):
 class Election:
     """A leader election on one key, created by `AsyncClient.election`."""
 
-    def __init__(self, client: Elector, name: str) -> None:
+    def __init__(self, client: ElectionClient, name: str) -> None:
         self._client = client
         self._name = name
 
@@ -85,27 +85,27 @@ class Election:
         """
         # The watch begins before the first read, so that no change between the two is missed.
         async with self._client.watch(self._name, restart=True) as watch:
-            view = View()
-            view.look(await self._client.read_lock(self._name))
+            view = ObservedLeader()
+            view.apply_lock_state(await self._client.read_lock(self._name))
             yield view.leader
             async for event in watch:
                 before = view.leader
                 if isinstance(event, Restarted):
-                    view.look(await self._client.read_lock(self._name))
+                    view.apply_lock_state(await self._client.read_lock(self._name))
                 elif self._name in event.keys:
-                    view.follow(event)
+                    view.apply_event(event)
                 if view.leader != before:
                     yield view.leader
 
 
-class View:
+class ObservedLeader:
     """An observer's view of the current leader. Tokens reveal events that are older than the last read."""
 
     def __init__(self) -> None:
         self.leader: Leader | None = None
         self._newest = 0
 
-    def look(self, lock: LockInfo) -> None:
+    def apply_lock_state(self, lock: LockInfo) -> None:
         """Update the leader from a fresh read of the election's lock."""
         holder = lock.holders[0] if lock.holders else None
         self.leader = None if holder is None else Leader(holder.owner, holder.token)
@@ -114,7 +114,7 @@ class View:
         if lock.previous is not None:
             self._newest = max(self._newest, lock.previous.token)
 
-    def follow(self, record: Record) -> None:
+    def apply_event(self, record: Record) -> None:
         """Update the leader from one event of the election's key."""
         if record.kind == "granted" and record.token > self._newest:
             self._newest = record.token
@@ -128,7 +128,7 @@ class View:
 class Campaign:
     """An asynchronous context manager that waits for leadership and resigns on exit. `Election.campaign` creates it."""
 
-    def __init__(self, client: Elector, lock: Lock[AsyncGrant]) -> None:
+    def __init__(self, client: ElectionClient, lock: Lock[AsyncGrant]) -> None:
         self._client = client
         self._lock = lock
 
@@ -151,7 +151,7 @@ class Leadership:
         grant: The grant of the election's lock.
     """
 
-    def __init__(self, client: Elector, grant: AsyncGrant) -> None:
+    def __init__(self, client: ElectionClient, grant: AsyncGrant) -> None:
         self._client = client
         self.grant: AsyncGrant = grant
 

@@ -44,10 +44,10 @@ class HoldfastError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Default unpickling passes only the message. That fails for some subclasses, and hangs a process pool.
-        return _arrived, (type(self), self.args, self.__dict__)
+        return _unpickle_error, (type(self), self.args, self.__dict__)
 
 
-def _arrived(
+def _unpickle_error(
     kind: type[HoldfastError], args: tuple[Any, ...], state: dict[str, Any]
 ) -> HoldfastError:
     error = kind.__new__(kind, *args)
@@ -196,7 +196,7 @@ class Unreachable(HoldfastError):
     Check the endpoints and `holdfast status`, and retry later.
     """
 
-    _may_come = False  # whether the cluster may still be starting
+    _may_be_starting = False  # whether the cluster may still be starting
 
 
 class UnknownOutcome(HoldfastError):

@@ -42,11 +42,11 @@ def release_on_sigterm() -> bool:
     """
     if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         return False
-    signal.signal(signal.SIGTERM, _end)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
     return True
 
 
-def _end(number: int, frame: FrameType | None) -> NoReturn:
+def _exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:
     # A second signal during the unwinding must not interrupt the releasing; the sender has SIGKILL if that takes too long.
     signal.signal(number, signal.SIG_IGN)
     terminated.set()

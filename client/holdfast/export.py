@@ -10,33 +10,33 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.requester import ATTEMPT_SECONDS
-from holdfast.connection.retry import Failure
+from holdfast.connection.retry import FailureKind
 from holdfast.errors import HoldfastError, Refused, Unreachable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from holdfast.connection.attempts import Stream
-    from holdfast.watch import Source
+    from holdfast.connection.attempts import ByteStream
+    from holdfast.watch import EventSource
 
-PIECE_SECONDS: Final = 15.0
+CHUNK_TIMEOUT_SECONDS: Final = 15.0
 """The maximum wait for the next chunk of an export before the node counts as frozen."""
 
 
-async def export(source: Source, after: int) -> AsyncIterator[bytes]:
+async def download_event_log(source: EventSource, after: int) -> AsyncIterator[bytes]:
     """Yield the event log after a revision in chunks; raise `Unreachable` if the download breaks off."""
-    stream = await _begin(source, after)
+    stream = await _open_with_failover(source, after)
     try:
-        while piece := await stream.read(PIECE_SECONDS):
-            yield piece
+        while chunk := await stream.read(CHUNK_TIMEOUT_SECONDS):
+            yield chunk
     except NoAnswer as error:
         raise Unreachable(f"the history export broke off; run it again: {error}") from error
     finally:
         stream.close()
 
 
-async def _begin(source: Source, after: int) -> Stream:
-    give_up_at = source.clock.now() + source.patience
+async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
+    give_up_at = source.clock.now() + source.request_timeout
     attempts = 0
     while True:
         endpoint = source.endpoints.current
@@ -50,5 +50,5 @@ async def _begin(source: Source, after: int) -> Stream:
             failure = error
         source.endpoints.failed(endpoint)
         attempts += 1
-        if not await source.pause(Failure.UNKNOWN, attempts, give_up_at):
+        if not await source.pause(FailureKind.UNKNOWN, attempts, give_up_at):
             raise failure

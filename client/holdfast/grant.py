@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast.results.closed import Checkpoint
     from holdfast.results.locks import Previous
     from holdfast.runtime.clock import Clock
-    from holdfast.sessions.lease import Bound, Lease
+    from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
 
 STAYS_HERE: Final = (
@@ -31,7 +31,7 @@ STAYS_HERE: Final = (
     "other process works"
 )
 
-LEASE_RAN_OUT: Final = "the lease ran out before a renewal was acknowledged"
+LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +41,11 @@ class Hooks:
     on_at_risk: tuple[Callable[[Grant, float], object], ...] = ()
     on_lost: tuple[Callable[[Grant], object], ...] = ()
 
-    def and_those(self, of: Hooks) -> Hooks:
+    def merged_with(self, other: Hooks) -> Hooks:
         """Return these callbacks followed by another set, such as the client's."""
-        if of is NO_HOOKS:
+        if other is NO_HOOKS:
             return self
-        return Hooks(self.on_at_risk + of.on_at_risk, self.on_lost + of.on_lost)
+        return Hooks(self.on_at_risk + other.on_at_risk, self.on_lost + other.on_lost)
 
 
 NO_HOOKS: Final = Hooks()
@@ -112,7 +112,7 @@ class Grant:
         checkpoint_by_key: Mapping[str, Checkpoint | None],
         limit: int | None,
         lease: Lease,
-        bound: Bound | None,
+        bound: HoldTimeLimit | None,
         clock: Clock,
         holder: object,
         hooks: Hooks,
@@ -125,7 +125,7 @@ class Grant:
         self,
         granted: Granted,
         lease: Lease,
-        bound: Bound | None,
+        bound: HoldTimeLimit | None,
         clock: Clock,
         holder: object,
         hooks: Hooks,
@@ -165,7 +165,7 @@ class Grant:
         It equals `token` for an exclusive lock, and concurrent readers share one. It is None for a semaphore, and for
         shared keys with different `fences`.
         """
-        return one_fence(self.fences)
+        return common_fence(self.fences)
 
     @property
     def key(self) -> str:
@@ -292,7 +292,7 @@ class Grant:
             LockLost: The lock is lost, so the work must stop.
         """
         if self._bound is not None and self.remaining() > 0.0:
-            self._bound.progressed(self._clock.now())
+            self._bound.record_progress(self._clock.now())
         self._raise_if_lost()
 
     @property
@@ -332,8 +332,8 @@ class Grant:
             return LossCode.FORKED, "this process was forked from the one that holds the lock"
         now = self._clock.now()
         if now >= self._lease.deadline:
-            return LossCode.NOT_RENEWED, LEASE_RAN_OUT
-        return None if self._bound is None else loss_of(self._bound, now)
+            return LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
+        return None if self._bound is None else exceeded_time_limit(self._bound, now)
 
     def _lost_error(self) -> LockLost | None:
         loss = self._loss()
@@ -369,7 +369,7 @@ class Grant:
         return True
 
 
-def one_fence(fences: Mapping[str, int]) -> int | None:
+def common_fence(fences: Mapping[str, int]) -> int | None:
     """Return the fencing token that all keys share, or None."""
     found = iter(fences.values())
     first = next(found, None)
@@ -384,10 +384,10 @@ class Guard:
             raise ValueError(f"guard needs a number of seconds, 0 or more, not {seconds!r}")
         self._grant = grant
         self._seconds = seconds
-        self._check()
+        self._check_remaining_time()
 
     def __enter__(self) -> Grant:
-        self._check()
+        self._check_remaining_time()
         return self._grant
 
     def __exit__(
@@ -402,38 +402,40 @@ class Guard:
     def __repr__(self) -> str:
         return f"<Guard {self._seconds:g}s of {self._grant!r}>"
 
-    def _check(self) -> None:
+    def _check_remaining_time(self) -> None:
         grant = self._grant
         left = grant.remaining()
         if left > self._seconds:
             return
-        told = (
+        message = (
             f"the lock is only guaranteed for {left:.2f} s more, and the call may take "
             f"{self._seconds:g} s: it was not started"
         )
         if (loss := grant._loss()) is not None:
-            told = f"the lock was lost ({loss[1]}): the call was not started"
+            message = f"the lock was lost ({loss[1]}): the call was not started"
         elif grant._state == "released":
-            told = "the lock was released: the call was not started"
-        elif self._seconds > usable_of(grant._lease.ttl):
-            told += f" (for such calls take the lock with a ttl of {ttl_for(self._seconds):.0f} s)"
-        raise NotEnoughTime(told, needed=self._seconds, remaining=left)
+            message = "the lock was released: the call was not started"
+        elif self._seconds > guaranteed_lease_seconds(grant._lease.ttl):
+            message += (
+                f" (for such calls take the lock with a ttl of {suggest_ttl(self._seconds):.0f} s)"
+            )
+        raise NotEnoughTime(message, needed=self._seconds, remaining=left)
 
 
-def usable_of(ttl: float) -> float:
+def guaranteed_lease_seconds(ttl: float) -> float:
     """Return the lease time that remains just before a renewal, the minimum while renewals succeed."""
     return ttl * (1 - MARGIN_FRACTION - RENEW_FRACTION) - MARGIN_SECONDS
 
 
-def ttl_for(seconds: float) -> float:
+def suggest_ttl(seconds: float) -> float:
     """Return a whole-second TTL that always leaves `seconds` of lease, even if a renewal is a second late."""
     return -(-(seconds + 1.0 + MARGIN_SECONDS) // (1 - MARGIN_FRACTION - RENEW_FRACTION))
 
 
-def loss_of(bound: Bound | None, now: float) -> tuple[LossCode, str] | None:
+def exceeded_time_limit(bound: HoldTimeLimit | None, now: float) -> tuple[LossCode, str] | None:
     """Return the loss code and reason if a hold has exceeded a time limit at `now`, or None."""
     if bound is None or now < bound.ends_at():
         return None
-    if bound.is_out_of_time(now):
+    if bound.has_exceeded_max_hold(now):
         return LossCode.MAX_HOLD, f"the hold exceeded max_hold of {bound.max_hold:g} s"
     return LossCode.NO_PROGRESS, f"no progress was reported for {bound.progress_within:g} s"

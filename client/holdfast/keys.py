@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-NAMED_MAX: Final = 3
+KEYS_IN_MESSAGE_MAX: Final = 3
 """The maximum number of keys listed in one message."""
 
 
@@ -66,6 +66,6 @@ def check_key(key: object) -> None:
 
 def named(keys: Sequence[str]) -> str:
     """Format the first few keys and a count of the rest for a message."""
-    more = len(keys) - NAMED_MAX
-    told = ", ".join(map(repr, keys[:NAMED_MAX])) or "the lock"
-    return f"{told} and {more} more" if more > 0 else told
+    more = len(keys) - KEYS_IN_MESSAGE_MAX
+    listed = ", ".join(map(repr, keys[:KEYS_IN_MESSAGE_MAX])) or "the lock"
+    return f"{listed} and {more} more" if more > 0 else listed

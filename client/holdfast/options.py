@@ -35,7 +35,7 @@ OnUnclean: TypeAlias = Literal["grant", "delay", "refuse"]
 
 C = TypeVar("C", bound="Callable[..., object]")
 
-WAITS_KNOWN_MAX: Final = 64
+WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
 
 
@@ -103,8 +103,8 @@ class LockOptions:
         if self.ttl is not None:
             check_ttl(self.ttl)
         check_wait(self.wait)
-        check_bound("max_hold", self.max_hold)
-        check_bound("progress_within", self.progress_within)
+        check_time_limit("max_hold", self.max_hold)
+        check_time_limit("progress_within", self.progress_within)
         check_note(self.context)
         _check_mode(self.mode, self.limit)
         _check_unclean(self.on_unclean, self.delay)
@@ -139,14 +139,14 @@ class LockOptions:
         """Whether `max_hold` or `progress_within` limits the hold."""
         return self.max_hold is not None or self.progress_within is not None
 
-    def session_ttl(self, usual: float) -> float | None:
+    def session_ttl(self, client_ttl: float) -> float | None:
         """Return the TTL of this lock's dedicated session, or None if it uses the shared session.
 
         A hold with a time limit needs a dedicated session, so that its renewal can stop without affecting other locks.
         """
         if self.ttl is not None:
             return self.ttl
-        return usual if self.is_bounded else None
+        return client_ttl if self.is_bounded else None
 
 
 @value
@@ -166,9 +166,9 @@ class AttemptOptions(LockOptions):
         return body
 
 
-_NAMES: Final = tuple(each.name for each in fields(LockOptions))
+_OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))
 _CALLBACKS: Final = ("on_at_risk", "on_lost")
-_INSTEAD: Final = {
+_OPTION_HINTS: Final = {
     "timeout": "max_hold for how long it may be held, wait for how long to wait for it",
     "blocking": "wait=0 not to wait for it",
     "blocking_timeout": "wait for how long to wait for it",
@@ -188,7 +188,7 @@ def lock_options(
         return DEFAULTS
     wait = keywords.get("wait")
     if len(keywords) == 1 and type(wait) in (int, float):
-        return _waiting(wait)  # the most common case
+        return _wait_only_options(wait)  # the most common case
     given: dict[str, Any] = {**keywords}
     if run is not None:
         for name in _CALLBACKS:
@@ -197,17 +197,17 @@ def lock_options(
     try:
         return LockOptions(**given)
     except TypeError:
-        unknown = next((name for name in given if name not in _NAMES), None)
+        unknown = next((name for name in given if name not in _OPTION_NAMES), None)
         if unknown is None:
             raise
-        instead = f". Write {_INSTEAD[unknown]}" if unknown in _INSTEAD else ""
+        hint = f". Write {_OPTION_HINTS[unknown]}" if unknown in _OPTION_HINTS else ""
         raise TypeError(
-            f"a lock has no option {unknown!r}; its options are {', '.join(_NAMES)}{instead}"
+            f"a lock has no option {unknown!r}; its options are {', '.join(_OPTION_NAMES)}{hint}"
         ) from None
 
 
-@functools.lru_cache(maxsize=WAITS_KNOWN_MAX)
-def _waiting(wait: float) -> LockOptions:
+@functools.lru_cache(maxsize=WAIT_OPTIONS_CACHE_SIZE)
+def _wait_only_options(wait: float) -> LockOptions:
     return LockOptions(wait=wait)
 
 
@@ -219,10 +219,10 @@ def shows_options(call: C) -> C:
         each.replace(kind=each.KEYWORD_ONLY)
         for each in inspect.signature(LockOptions).parameters.values()
     ]
-    shown: Any = call
-    shown.__signature__ = signature.replace(parameters=[*own, *options])
+    documented: Any = call
+    documented.__signature__ = signature.replace(parameters=[*own, *options])
     options_text = (inspect.getdoc(LockOptions) or "").partition("\n\n")[2]
-    shown.__doc__ = f"{inspect.getdoc(call)}\n\n{options_text}"
+    documented.__doc__ = f"{inspect.getdoc(call)}\n\n{options_text}"
     return call
 
 
@@ -254,7 +254,7 @@ def check_wait(wait: float | None) -> None:
         )
 
 
-def check_bound(name: str, seconds: float | None) -> None:
+def check_time_limit(name: str, seconds: float | None) -> None:
     """Raise `ValueError` unless a time limit is None or a positive, finite number of seconds."""
     if seconds is not None and not (is_number(seconds) and seconds > 0 and math.isfinite(seconds)):
         raise ValueError(f"{name} must be a positive number of seconds, or None; not {seconds!r}")

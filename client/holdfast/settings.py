@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.attempts import Transport
-from holdfast.connection.credentials import TlsFiles, files_of
+from holdfast.connection.credentials import TlsFiles, tls_files_of
 from holdfast.connection.http import Encoding, parse_endpoints
 from holdfast.grant import Hooks
 from holdfast.options import check_ttl, is_number
@@ -62,16 +62,16 @@ class Settings:
             )
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         if self.tls is not None:
-            values["tls"] = files_of(self.tls)
+            values["tls"] = tls_files_of(self.tls)
             if values["tls"] is None:
                 raise TypeError(
                     "this TLS context cannot be pickled; create it with holdfast.tls_context, "
                     "or create the client in the other process"
                 )
-        return _arrived, (values,)
+        return _unpickle_settings, (values,)
 
 
-def _arrived(values: dict[str, Any]) -> Settings:
+def _unpickle_settings(values: dict[str, Any]) -> Settings:
     tls = values["tls"]
     return Settings(**(values | {"tls": tls.context() if isinstance(tls, TlsFiles) else None}))
 
@@ -111,8 +111,8 @@ def settings_of(
         raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
     if encoding not in ("json", "msgpack"):
         raise ValueError(f"encoding must be 'json' or 'msgpack', not {encoding!r}")
-    if token is not None and (why_not := why_no_bearer(token)) is not None:
-        raise ValueError(f"the bearer token {why_not}")
+    if token is not None and (reason := why_no_bearer(token)) is not None:
+        raise ValueError(f"the bearer token {reason}")
     given: object = endpoints
     if given is None:
         raise TypeError("endpoints must be an address, not None: is the variable set?")

@@ -21,7 +21,7 @@ import msgpack
 from holdfast.errors import HoldfastError
 
 FORMAT: Final = 1
-MEMBERS: Final = (
+HASHED_FIELDS: Final = (
     "kind",
     "cluster_ms",
     "wall_ms",
@@ -38,7 +38,7 @@ MEMBERS: Final = (
     "reason",
 )
 """The fields of a record that are hashed, in order. Trailing absent fields are left out."""
-MEMBERS_MIN: Final = 5
+REQUIRED_FIELD_COUNT: Final = 5
 """The number of leading fields that every record has."""
 
 
@@ -97,10 +97,10 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         Tampered: The export is malformed, incomplete or altered.
     """
     reader = _Reader(lines)
-    head = reader.take("trail")
+    head = reader.expect_line("trail")
     if head.get("format") != FORMAT:
-        raise reader.bad(f"format {head.get('format')!r} is not known to this version")
-    first = revision = _integer(reader, head, "first_revision")
+        raise reader.tampered_error(f"format {head.get('format')!r} is not known to this version")
+    first = revision = _read_integer(reader, head, "first_revision")
     before: str | None = None
     began_after = ""
     blocks = 0
@@ -108,30 +108,32 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         block = reader.next()
         kind = block.get("line")
         if kind not in ("block", "open"):
-            raise reader.bad("a block was expected")
-        reader.block = _integer(reader, block, "first")
+            raise reader.tampered_error("a block was expected")
+        reader.block = _read_integer(reader, block, "first")
         if reader.block != revision:
-            raise reader.bad(f"revision {revision} was expected: records are missing")
+            raise reader.tampered_error(f"revision {revision} was expected: records are missing")
         if before is None:
-            began_after = before = _hash(reader, block, "before")
+            began_after = before = _read_hash(reader, block, "before")
         if block.get("before") != before:
-            raise reader.bad("the block does not follow the previous block's hash")
-        count = _integer(reader, block, "count")
+            raise reader.tampered_error("the block does not follow the previous block's hash")
+        count = _read_integer(reader, block, "count")
         packed = [_packed(reader, revision + offset) for offset in range(count)]
         revision += count
         if kind == "open":
             break
         before = _chained(before, reader.block, packed)
         if block.get("hash") != before:
-            raise reader.bad("the block's records do not match its hash")
+            raise reader.tampered_error("the block's records do not match its hash")
         blocks += 1
     reader.block = None
     if head.get("head") != before or head.get("last_revision") != revision - 1:
-        raise reader.bad("the export does not end at the hash and revision in its header")
-    end = reader.take("end")
+        raise reader.tampered_error(
+            "the export does not end at the hash and revision in its header"
+        )
+    end = reader.expect_line("end")
     if end.get("records") != revision - first:
-        raise reader.bad("the number of records differs from the count in the end line")
-    reader.nothing_else()
+        raise reader.tampered_error("the number of records differs from the count in the end line")
+    reader.expect_end()
     return Verified(
         cluster=str(head.get("cluster")),
         first_revision=first,
@@ -153,56 +155,58 @@ class _Reader:
         self.block: int | None = None
 
     def next(self) -> dict[str, Any]:
-        line = self._line()
+        line = self._next_line()
         if line is None:
-            raise self.bad("the file was cut off" if self._number > 1 else "the file is empty")
+            raise self.tampered_error(
+                "the file was cut off" if self._number > 1 else "the file is empty"
+            )
         try:
-            found = json.loads(line, object_pairs_hook=_members)
-        except _Twice as error:
-            raise self.bad(f"the field {error.args[0]!r} appears twice") from None
+            found = json.loads(line, object_pairs_hook=_reject_duplicate_fields)
+        except _DuplicateField as error:
+            raise self.tampered_error(f"the field {error.args[0]!r} appears twice") from None
         except (ValueError, RecursionError) as error:
-            raise self.bad("the line is not JSON") from error
+            raise self.tampered_error("the line is not JSON") from error
         if not isinstance(found, dict):
-            raise self.bad("the line is not an object")
+            raise self.tampered_error("the line is not an object")
         return found
 
-    def take(self, kind: str) -> dict[str, Any]:
+    def expect_line(self, kind: str) -> dict[str, Any]:
         found = self.next()
         if found.get("line") != kind:
-            raise self.bad(f"a line {kind!r} was expected")
+            raise self.tampered_error(f"a line {kind!r} was expected")
         return found
 
-    def nothing_else(self) -> None:
-        if self._line() is not None:
-            raise self.bad("the file has extra data after the end line")
+    def expect_end(self) -> None:
+        if self._next_line() is not None:
+            raise self.tampered_error("the file has extra data after the end line")
 
-    def _line(self) -> str | bytes | None:
+    def _next_line(self) -> str | bytes | None:
         """Return the next non-blank line, or None at the end of the file."""
         for read in self._lines:
             self._number += 1
-            line = _unmarked(read) if self._number == 1 else read
+            line = _strip_bom(read) if self._number == 1 else read
             if line and not line.isspace():
                 return line
         self._number += 1
         return None
 
-    def bad(self, reason: str) -> Tampered:
+    def tampered_error(self, reason: str) -> Tampered:
         return Tampered(reason, line=self._number, block=self.block)
 
 
-class _Twice(ValueError):
+class _DuplicateField(ValueError):
     """A JSON object repeats a field, so different parsers could show different values."""
 
 
-def _members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         names = [name for name, _ in pairs]
-        raise _Twice(next(name for name in names if names.count(name) > 1))
+        raise _DuplicateField(next(name for name in names if names.count(name) > 1))
     return found
 
 
-def _unmarked(line: str | bytes) -> str | bytes:
+def _strip_bom(line: str | bytes) -> str | bytes:
     """Remove a leading byte-order mark from a line."""
     if isinstance(line, str):
         return line.removeprefix("\ufeff")
@@ -213,11 +217,13 @@ def _packed(reader: _Reader, revision: int) -> list[Any]:
     """Read the next record, check its revision, and return the values that are hashed."""
     record = reader.next()
     if record.get("revision") != revision:
-        raise reader.bad(f"record {revision} was expected")
-    if unknown := record.keys() - {"revision", *MEMBERS}:
-        raise reader.bad(f"{min(unknown)!r} is not a record field, and no hash covers it")
-    members = [record.get(name) for name in MEMBERS]
-    while len(members) > MEMBERS_MIN and members[-1] is None:
+        raise reader.tampered_error(f"record {revision} was expected")
+    if unknown := record.keys() - {"revision", *HASHED_FIELDS}:
+        raise reader.tampered_error(
+            f"{min(unknown)!r} is not a record field, and no hash covers it"
+        )
+    members = [record.get(name) for name in HASHED_FIELDS]
+    while len(members) > REQUIRED_FIELD_COUNT and members[-1] is None:
         members.pop()
     return members
 
@@ -228,18 +234,18 @@ def _chained(before: str, first: int, records: list[list[Any]]) -> str:
     return hashlib.blake2b(data, digest_size=32).hexdigest()
 
 
-def _integer(reader: _Reader, line: dict[str, Any], name: str) -> int:
+def _read_integer(reader: _Reader, line: dict[str, Any], name: str) -> int:
     value = line.get(name)
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**53:
-        raise reader.bad(f"{name} is not a non-negative integer")
+        raise reader.tampered_error(f"{name} is not a non-negative integer")
     return value
 
 
-def _hash(reader: _Reader, line: dict[str, Any], name: str) -> str:
+def _read_hash(reader: _Reader, line: dict[str, Any], name: str) -> str:
     value = line.get(name)
     try:
         if isinstance(value, str) and len(bytes.fromhex(value)) == 32:
             return value
     except ValueError:
         pass  # reported below
-    raise reader.bad(f"{name} is not a hash")
+    raise reader.tampered_error(f"{name} is not a hash")

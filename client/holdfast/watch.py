@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from holdfast.connection import retry
 from holdfast.connection.attempts import EventTransport, NoAnswer, NotSent
 from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable
-from holdfast.connection.retry import Failure
+from holdfast.connection.retry import FailureKind
 from holdfast.errors import (
     BadRequest,
     HoldfastError,
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
 
-    from holdfast.connection.attempts import Feed, Transport
-    from holdfast.connection.http import Endpoints
+    from holdfast.connection.attempts import EventFeed, Transport
+    from holdfast.connection.endpoints import Endpoints
     from holdfast.runtime.clock import Clock
 
 Event: TypeAlias = Record | Restarted
 
-QUIET_SECONDS_MAX: Final = 25.0
+IDLE_TIMEOUT_SECONDS: Final = 25.0
 """The silence after which a feed counts as dead: two missed heartbeats of 10 s, and a margin."""
 
 
@@ -42,7 +42,7 @@ class NoEvents(Unsuitable, Refused):
     """The store has no event log. The error is also a `Refused`, for compatibility with version 0.1.0."""
 
 
-class Source:
+class EventSource:
     """The transport, endpoints and retry state that a watch or an export uses to reach the event log."""
 
     def __init__(
@@ -51,9 +51,9 @@ class Source:
         endpoints: Endpoints,
         clock: Clock,
         draw: Callable[[], float],
-        patience: float,
+        request_timeout: float,
         *,
-        has_answered: bool = False,
+        has_responded: bool = False,
     ) -> None:
         """Wrap a transport, or raise `NoEvents` if it has no event log.
 
@@ -68,26 +68,26 @@ class Source:
         self.transport: EventTransport = transport
         self.endpoints = endpoints
         self.clock = clock
-        self.patience = patience
-        self.has_answered: bool = has_answered
-        self._hopeless = 0  # consecutive failures that a retry would not fix
+        self.request_timeout = request_timeout
+        self.has_responded: bool = has_responded
+        self._lasting_failures = 0  # consecutive failures that a retry would not fix
         self._draw = draw
-        self._policy = retry.Policy()
+        self._policy = retry.RetryPolicy()
 
     def failed(self, error: NotSent | NoAnswer) -> Unreachable:
         """Record a failed attempt and return the error to raise if no retry follows."""
         if isinstance(error, NoAnswer):
-            self._hopeless = 0
+            self._lasting_failures = 0
             return Unreachable(str(error))
-        self._hopeless = self._hopeless + 1 if error.is_lasting else 0
+        self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
         return unreachable(error)
 
-    async def pause(self, failure: Failure, attempts: int, give_up_at: float) -> bool:
+    async def pause(self, failure: FailureKind, attempts: int, give_up_at: float) -> bool:
         """Back off before the next attempt; return False if it is time to give up."""
-        if self._hopeless >= len(self.endpoints) and not self.has_answered:
+        if self._lasting_failures >= len(self.endpoints) and not self.has_responded:
             return False
         now = self.clock.now()
-        delay = retry.decide(
+        delay = retry.next_retry_delay(
             self._policy,
             failure=failure,
             attempts=attempts,
@@ -109,7 +109,7 @@ class Watch:
     """
 
     def __init__(
-        self, source: Source, prefix: str, *, after: int | None = None, restart: bool = False
+        self, source: EventSource, prefix: str, *, after: int | None = None, restart: bool = False
     ) -> None:
         self._source = source
         self._prefix = prefix
@@ -117,7 +117,7 @@ class Watch:
         self._received = after
         self._yielded = after
         self._ready: deque[Event] = deque()
-        self._feed: Feed | None = None
+        self._feed: EventFeed | None = None
         self._has_begun = self._is_closed = self._is_restarting = False
         self._failures = 0  # consecutive failed feeds and connection attempts
 
@@ -135,7 +135,7 @@ class Watch:
             Unreachable: No node responded in time.
         """
         while not self._has_begun:
-            await self._fill()
+            await self._fill_buffer()
 
     def __aiter__(self) -> Watch:
         return self
@@ -145,7 +145,7 @@ class Watch:
         while not self._ready:
             if self._is_closed:
                 raise StopAsyncIteration
-            await self._fill()
+            await self._fill_buffer()
         event = self._ready.popleft()
         self._yielded = event.revision
         return event
@@ -165,20 +165,20 @@ class Watch:
     def close(self) -> None:
         """Stop the watch. Iteration yields the events already received, and then ends."""
         self._is_closed = True
-        self._drop()
+        self._close_feed()
 
-    async def _fill(self) -> None:
+    async def _fill_buffer(self) -> None:
         """Read the next events into the buffer, or connect if there is no feed."""
         feed = self._feed
         if feed is None:
             await self._connect()
             return
         try:
-            records = await feed.read(QUIET_SECONDS_MAX)
+            records = await feed.read(IDLE_TIMEOUT_SECONDS)
         except NoLongerKept as error:
-            self._lost(error.detail, error.first_revision)
+            self._handle_gap(error.detail, error.first_revision)
         except (NoAnswer, Refused):
-            self._failed()
+            self._fail_over()
         else:
             self._failures = 0
             received = self._received or 0
@@ -190,18 +190,18 @@ class Watch:
 
     async def _connect(self) -> None:
         source = self._source
-        give_up_at = source.clock.now() + source.patience
+        give_up_at = source.clock.now() + source.request_timeout
         while True:
             endpoint = source.endpoints.current
-            problem = await self._attempt(endpoint)
+            problem = await self._try_open_feed(endpoint)
             if problem is None:
                 return
             source.endpoints.failed(endpoint)
             self._failures += 1
-            if not await source.pause(Failure.UNKNOWN, self._failures, give_up_at):
+            if not await source.pause(FailureKind.UNKNOWN, self._failures, give_up_at):
                 raise problem
 
-    async def _attempt(self, endpoint: str) -> HoldfastError | None:
+    async def _try_open_feed(self, endpoint: str) -> HoldfastError | None:
         """Open a feed at one endpoint; return an error that allows failover, and raise one that does not."""
         try:
             feed = await self._source.transport.open_feed(
@@ -210,35 +210,35 @@ class Watch:
         except (NotSent, NoAnswer) as failed:
             return self._source.failed(failed)
         except NoLongerKept as error:
-            self._lost(error.detail, error.first_revision)
+            self._handle_gap(error.detail, error.first_revision)
         except Refused as error:
             if self._has_begun and isinstance(error, BadRequest):  # restored from a backup
-                self._lost("the cluster's revisions restarted, as after a restore", 0)
+                self._handle_gap("the cluster's revisions restarted, as after a restore", 0)
             elif error.status >= 429:
                 return error
             else:
                 raise
         else:
-            self._begun(feed)
+            self._on_feed_opened(feed)
         return None
 
-    def _begun(self, feed: Feed) -> None:
+    def _on_feed_opened(self, feed: EventFeed) -> None:
         self._feed = feed
-        self._has_begun = self._source.has_answered = True
+        self._has_begun = self._source.has_responded = True
         if self._received is None:
             self._received = self._yielded = feed.revision
         if self._is_restarting:
             self._is_restarting = False
             self._ready.append(Restarted(feed.revision))
 
-    def _failed(self) -> None:
+    def _fail_over(self) -> None:
         """Close the broken feed and switch to the next endpoint."""
-        self._drop()
+        self._close_feed()
         self._source.endpoints.failed(self._source.endpoints.current)
         self._failures += 1
 
-    def _lost(self, detail: str, first_revision: int) -> None:
-        self._drop()
+    def _handle_gap(self, detail: str, first_revision: int) -> None:
+        self._close_feed()
         if not self._restart:
             raise NoLongerKept(
                 f"events were dropped before this watch received them: {detail}",
@@ -248,7 +248,7 @@ class Watch:
         self._is_restarting = True
         self._received = None
 
-    def _drop(self) -> None:
+    def _close_feed(self) -> None:
         feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()

@@ -93,7 +93,7 @@ def test_endpoints_that_are_no_urls_are_exit_code_2(tmp_path: Path, name: str) -
     """A typing mistake is told before anything is asked."""
     result = run(name, "ftp://127.0.0.1", tmp_path)
     assert result.exit_code == 2
-    assert "an endpoint is http://host:port" in result.stderr
+    assert "an endpoint must be http://host:port" in result.stderr
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -19,6 +19,7 @@ from aiohttp import web
 
 from holdfast import wire
 from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.protocol.routes import PATHS
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
@@ -276,6 +277,8 @@ class FakeCluster:
     async def _act(self, call: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if call == "cluster":
             return 200, CLUSTER
+        if f"{wire.API_PREFIX}/{call}" not in PATHS.values():
+            return 404, {"code": "not_found"}
         answer = await raw_call(self._table, "the table", f"/{call}", body, math.inf)
         return answer.status, dict(answer.body)
 

@@ -177,7 +177,7 @@ async def test_a_lock_that_was_not_asked_for_is_not_unknown(kit: Any, step: Any)
     kit.cluster.script("sessions", *[step(loses_reply=True)] * 1000)
     asking = asyncio.create_task(kit.client(timeout=5.0).acquire_lock("k"))
     await kit.drive(asking.done, by=0.1)
-    with pytest.raises(holdfast.Unreachable, match="'k' was not asked for"):
+    with pytest.raises(holdfast.Unreachable, match="'k' was not requested"):
         await asking
     assert kit.cluster.calls(ACQUIRE) == []
 
@@ -190,7 +190,7 @@ async def test_silence_does_not_hide_that_there_is_no_leader(kit: Any, step: Any
     kit.cluster.script(ACQUIRE, step(refuse="no_leader"), *[silent] * 100)
     asking = asyncio.create_task(client.acquire_lock("k"))
     await kit.drive(asking.done, by=0.1)
-    with pytest.raises(holdfast.UnknownOutcome, match=r"did not answer .*before: .*no_leader"):
+    with pytest.raises(holdfast.UnknownOutcome, match=r"did not respond .*before: .*no_leader"):
         await asking
 
 
@@ -324,7 +324,7 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any, eventually: Any) ->
     with pytest.raises(asyncio.CancelledError):
         await asking
     await eventually(lambda: not kit.cluster.waiters)
-    await eventually(lambda: client._sessions._shared.ids.spread == 0)
+    await eventually(lambda: client._sessions._shared.ids.retained_count == 0)
 
 
 async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any, eventually: Any) -> None:
@@ -375,9 +375,9 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
         await asking
     await eventually(lambda: kit.cluster.calls("locks/cancel"))
     session = client._sessions._shared
-    await kit.drive(lambda: "k" not in kit.cluster.holds or session.ids.spread == 0)
+    await kit.drive(lambda: "k" not in kit.cluster.holds or session.ids.retained_count == 0)
     assert "k" not in kit.cluster.holds
-    await eventually(lambda: session.ids.spread == 0)
+    await eventually(lambda: session.ids.retained_count == 0)
 
 
 @pytest.mark.parametrize("ttl", [None, 5.0], ids=["shared session", "its own"])

@@ -10,8 +10,8 @@ import pytest
 
 import holdfast
 from holdfast.connection.attempts import Answer, NotSent
-from holdfast.grant import ttl_for, usable_of
-from holdfast.sessions.lease import Bound, Lease
+from holdfast.grant import guaranteed_lease_seconds, suggest_ttl
+from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 RENEW = "sessions/renew"
 
@@ -254,9 +254,9 @@ class TestGuard:
     def test_what_is_usable_at_any_moment_really_is(self, ttl: float) -> None:
         """Just before a renewal is due, at the worst moment, that much is left; and 60 % of the TTL is less (as documented)."""
         lease = Lease.opened(ttl, sent_at=0.0, remaining=ttl)
-        assert lease.remaining(lease.renew_at()) == pytest.approx(usable_of(ttl))
-        assert ttl < 2 or usable_of(ttl) > 0.6 * ttl
-        assert usable_of(ttl_for(ttl)) >= ttl
+        assert lease.remaining(lease.renew_at()) == pytest.approx(guaranteed_lease_seconds(ttl))
+        assert ttl < 2 or guaranteed_lease_seconds(ttl) > 0.6 * ttl
+        assert guaranteed_lease_seconds(suggest_ttl(ttl)) >= ttl
 
     async def test_a_guard_is_for_a_number_of_seconds(self, kit: Any) -> None:
         """Not for a negative one."""
@@ -270,15 +270,15 @@ class TestBound:
 
     def test_progress_only_moves_the_end_later(self) -> None:
         """And never past `max_hold`."""
-        bound = Bound(100.0, max_hold=10.0, progress_within=4.0)
+        bound = HoldTimeLimit(100.0, max_hold=10.0, progress_within=4.0)
         assert bound.ends_at() == 104.0
-        bound.progressed(103.0)
+        bound.record_progress(103.0)
         assert bound.ends_at() == 107.0
-        bound.progressed(109.0)
+        bound.record_progress(109.0)
         assert bound.ends_at() == 110.0
         assert bound.risk_at(ttl=30.0) == pytest.approx(110.0 - 4.0 / 3)
-        assert not bound.is_out_of_time(109.9)
-        assert bound.is_out_of_time(110.0)
+        assert not bound.has_exceeded_max_hold(109.9)
+        assert bound.has_exceeded_max_hold(110.0)
 
 
 def test_a_hung_thread_loses_its_lock(threaded_cluster: Any) -> None:

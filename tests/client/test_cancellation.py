@@ -132,7 +132,7 @@ async def left_nothing(
     assert len(hf._holds) == 0
     shared = hf._sessions._shared
     assert shared is not None
-    assert shared.ids.spread == 0, f"a request stayed unsettled after turn {turn}"
+    assert shared.ids.retained_count == 0, f"a request stayed unsettled after turn {turn}"
     assert len(hf._sessions) == 1, f"a session stayed behind after turn {turn}"
 
 

@@ -111,7 +111,7 @@ class TestSentences:
             for keys in (key, [key], ["a", key]):
                 with pytest.raises(TypeError, match=told):
                     hf.lock(keys)
-        with pytest.raises(TypeError, match="a key is text, not None"):
+        with pytest.raises(TypeError, match="a key must be text, not None"):
             hf.lock(None)
         with pytest.raises(ValueError, match="no key"):
             hf.lock([])
@@ -120,12 +120,12 @@ class TestSentences:
     def test_seconds_that_are_none(self, of: Any, wrong: Any) -> None:
         """`wait=True` was one second, without a word."""
         hf = of("memory://")
-        told = "None .as long as it takes.; not"
+        told = "None for no limit; not"
         with pytest.raises(ValueError, match=told):
             hf.lock("k", wait=wrong)
         for name in ("ttl", "max_hold", "progress_within"):
             with pytest.raises(
-                ValueError, match=f"{name} is a .*number of seconds.* not {wrong!r}"
+                ValueError, match=f"{name} must be a .*number of seconds.* not {wrong!r}"
             ):
                 hf.lock("k", **{name: wrong})
         with pytest.raises(ValueError, match="timeout is"):

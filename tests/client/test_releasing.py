@@ -12,7 +12,7 @@ import pytest
 
 import holdfast
 from holdfast.sessions import caller_requests as asked
-from holdfast.sessions.caller_requests import ask, asked_for
+from holdfast.sessions.caller_requests import ask, find_acquire_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,7 +67,9 @@ class TestThreads:
         assert elsewhere(hf.grant_of, "k") is None
         assert elsewhere(hf.release_lock, grant if by_grant else "k") is by_grant
         assert ("'k'" in caplog.text) is not by_grant
-        assert ("thread 'MainThread' got it" in caplog.text) is not by_grant
+        assert (
+            "thread 'MainThread' holds the lock, and the caller's" in caplog.text
+        ) is not by_grant
         assert ("call release_lock with its grant" in caplog.text) is not by_grant
 
     def test_releasing_twice_takes_nothing_from_the_next_holder(
@@ -86,7 +88,7 @@ class TestThreads:
         """Only what `acquire_lock` got is released by its key."""
         with hf.lock("k") as grant:
             assert elsewhere(hf.release_lock, "k") is False
-            assert "a block of thread 'MainThread' holds it" in caplog.text
+            assert "a block of thread 'MainThread' holds the lock" in caplog.text
             assert not grant.is_lost
             assert elsewhere(hf.release_lock, grant)
         assert elsewhere(hf.acquire_lock, "k")
@@ -122,7 +124,7 @@ class TestToldWhy:
         await holdfast_cluster.advance(6.0)
         assert await client.release_lock(grant) is False
         assert await client.release_lock("k") is False
-        assert caplog.text.count("it was held for max_hold, 5 s") == 2
+        assert caplog.text.count("the hold exceeded max_hold of 5 s") == 2
         assert await client.release_lock("k") is False
         assert "never acquired" in caplog.text
 
@@ -183,10 +185,13 @@ def test_only_the_latest_keys_are_remembered() -> None:
     def work() -> None:
         for number in range(1000):
             ask(1, f"k{number}").token = number
-            assert len(chain()) <= asked.REMEMBERED_MAX
-        assert [asked_for(1, f"k{number}") is not None for number in (0, 999)] == [False, True]
-        assert asked_for(2, "k999") is None
-        latest = asked_for(1, "k999")
+            assert len(chain()) <= asked.RECORDS_PER_CONTEXT_MAX
+        assert [find_acquire_record(1, f"k{number}") is not None for number in (0, 999)] == [
+            False,
+            True,
+        ]
+        assert find_acquire_record(2, "k999") is None
+        latest = find_acquire_record(1, "k999")
         assert latest is not None
         assert latest.token == 999
 
@@ -194,7 +199,7 @@ def test_only_the_latest_keys_are_remembered() -> None:
         each, found = asked._latest.get(), []
         while each is not None:
             found.append(each)
-            each = each._before
+            each = each._previous
         return found
 
     contextvars.Context().run(work)

@@ -97,7 +97,7 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     first, mine = Shared(1, elsewhere), Shared(2, here)
     for each in (first, mine):
         books.add(each)
-    books.mark_plain(mine)
+    books.mark_manual(mine)
     first._meanwhile = another
     assert books.plain("k", here) is mine
 
@@ -389,7 +389,7 @@ def test_a_forked_child_gets_a_fresh_client(threaded_cluster: Any) -> None:
     assert len(threaded_cluster.calls("sessions")) == 2
     assert len(threaded_cluster.calls("sessions/close")) == 2
     assert "'plain'" in run.stderr
-    assert "a child has none of its parent's locks" in run.stderr
+    assert "a forked child has none of its parent's locks" in run.stderr
 
 
 LEAVING = """

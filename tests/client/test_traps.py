@@ -235,7 +235,7 @@ class TestLosing:
         """Renewed for ever by a task that nobody can reach [the same threads]."""
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
-        del cluster._lines[hf], hf
+        del cluster._link_states[hf], hf
         gc.collect()
         assert await cluster.run(other.acquire_lock("k", wait=1.0))
 
@@ -497,8 +497,8 @@ class TestCost:
                 pass
         session = hf._sessions._shared
         assert session is not None
-        assert (len(hf._holds), len(hf._holds._plain), len(session._holds)) == (0, 0, 0)
-        assert session.ids.spread == 0
+        assert (len(hf._holds), len(hf._holds._manual_tokens), len(session._holds)) == (0, 0, 0)
+        assert session.ids.retained_count == 0
         assert len(session.ids._done) == 0
         assert not any(each.done() for each in session._chores._tasks)
         assert len(session._chores._tasks) == 2  # the renewer and the watcher

@@ -15,7 +15,7 @@ from holdfast.protocol.export import export
 from holdfast.reading.small_files import lines_of
 from holdfast.table.event_log import GENESIS, EventLog, Record
 from holdfast.table.limits import TRAIL_BLOCK_RECORDS
-from holdfast.verifying import MEMBERS, Tampered, verify
+from holdfast.verifying import HASHED_FIELDS, Tampered, verify
 
 BLOCKS = 2
 OPEN = 3
@@ -43,7 +43,7 @@ def lines(event_log: EventLog) -> list[bytes]:
 
 def test_the_members_are_those_of_the_record() -> None:
     """In the order in which the cluster hashes them."""
-    assert tuple(name for name in Record._fields if name != "revision") == MEMBERS
+    assert tuple(name for name in Record._fields if name != "revision") == HASHED_FIELDS
 
 
 def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog) -> None:
@@ -101,7 +101,7 @@ def test_a_file_that_an_editor_saved_again_is_whole(
 def test_a_member_that_stands_twice_is_found(lines: list[bytes]) -> None:
     """The hash covers one of the two, and a reader may be shown the other."""
     lines[2] = lines[2].replace(b'"owner":', b'"owner":"x","owner":')
-    with pytest.raises(Tampered, match="line 3, block 1: 'owner' stands twice"):
+    with pytest.raises(Tampered, match="line 3, block 1: the field 'owner' appears twice"):
         verify(lines)
 
 
@@ -164,7 +164,7 @@ def test_a_forged_chain_has_another_head(lines: list[bytes]) -> None:
         block, records = forged[at], forged[at + 1 : at + 1 + TRAIL_BLOCK_RECORDS]
         packed = []
         for record in records:
-            members = [record.get(name) for name in MEMBERS]
+            members = [record.get(name) for name in HASHED_FIELDS]
             while members[-1] is None:
                 members.pop()
             packed.append(members)

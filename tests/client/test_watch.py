@@ -13,8 +13,8 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection.sse import EVENT_BYTES_MAX, Malformed, Parser
-from holdfast.watch import QUIET_SECONDS_MAX
+from holdfast.connection.sse import EVENT_BYTES_MAX, MalformedEventStream, SseParser
+from holdfast.watch import IDLE_TIMEOUT_SECONDS
 
 EVENTS = "events"
 
@@ -121,7 +121,7 @@ async def test_a_dead_connection_is_noticed(kit: Any, step: Any, eventually: Any
     async with kit.client().watch() as watch:
         taking = asyncio.create_task(take(watch, 1))
         await eventually(lambda: any(kit.clock._timeouts))
-        kit.clock.advance(QUIET_SECONDS_MAX)
+        kit.clock.advance(IDLE_TIMEOUT_SECONDS)
         await eventually(taking.done)
         assert await taking == [5]
 
@@ -373,9 +373,9 @@ async def test_a_leader_that_resigns_leaves_cleanly(kit: Any) -> None:
 def test_the_stream_may_be_cut_anywhere() -> None:
     """Byte by byte it says the same as in one piece."""
     whole = (at(4) + ": alive\nid: 5\n\n" + record(6).replace("\n", "\r\n")).encode()
-    pieces = Parser()
+    pieces = SseParser()
     found = [frame for byte in whole for frame in pieces.feed(bytes([byte]))]
-    assert found == Parser().feed(whole)
+    assert found == SseParser().feed(whole)
     assert [(each.id, each.data is None) for each in found] == [
         ("4", False),
         ("5", True),
@@ -385,11 +385,11 @@ def test_the_stream_may_be_cut_anywhere() -> None:
 
 def test_a_stream_without_end_is_refused() -> None:
     """In one line or in many."""
-    with pytest.raises(Malformed):
-        Parser().feed(b"x" * (EVENT_BYTES_MAX + 1))
-    parser = Parser()
+    with pytest.raises(MalformedEventStream):
+        SseParser().feed(b"x" * (EVENT_BYTES_MAX + 1))
+    parser = SseParser()
     line = b"data: " + b"x" * 60_000 + b"\n"
     for _ in range(EVENT_BYTES_MAX // len(line)):
         parser.feed(line)
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedEventStream):
         parser.feed(line)

@@ -77,7 +77,7 @@ async def test_a_lease_that_the_cluster_ended(cluster: Cluster) -> None:
     assert raised.value.code is holdfast.LossCode.SESSION_ENDED
     await cluster.settle()
     assert lost == [grant.token]
-    with pytest.raises(ValueError, match="nobody holds"):
+    with pytest.raises(ValueError, match="hold has already ended"):
         cluster.expire(grant)
 
 
@@ -186,11 +186,11 @@ async def test_an_unknown_outcome(cluster: Cluster) -> None:
 async def test_mistakes_are_named(cluster: Cluster) -> None:
     """A client of another cluster, a call that there is not, time that goes back."""
     stranger = Cluster().connect()
-    with pytest.raises(ValueError, match="not one of this cluster"):
+    with pytest.raises(ValueError, match="does not belong to this cluster"):
         cluster.partition(stranger)
-    with pytest.raises(ValueError, match="a call is one of"):
+    with pytest.raises(ValueError, match="call must be one of"):
         cluster.lose_reply(call="acqire")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="back"):
+    with pytest.raises(ValueError, match="cannot advance time"):
         await cluster.advance(-1.0)
     assert "Cluster at 1000s" in repr(cluster)
 
@@ -237,7 +237,7 @@ async def test_run_moves_the_time_as_far_as_it_has_to(cluster: Cluster) -> None:
     started = cluster.now()
     assert await cluster.run(other.acquire_lock("k", wait=42.0)) is False
     assert cluster.now() == pytest.approx(started + 42.0)
-    with pytest.raises(TimeoutError, match="do not bring"):
+    with pytest.raises(TimeoutError, match="did not finish within"):
         await cluster.run(other.acquire_lock("k", wait=None), limit=100.0)
     await cluster.settle()
     assert cluster.waiting("k") == 0

@@ -13,7 +13,7 @@ from holdfast.runtime.values import value
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.http import Endpoints
+    from holdfast.connection.endpoints import Endpoints
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
 
@@ -49,12 +49,12 @@ class NotSent(Exception):
         message: str,
         *,
         is_lasting: bool = False,
-        may_come: bool = False,
+        may_be_starting: bool = False,
         remedy: str = "",
     ) -> None:
         super().__init__(message)
         self.is_lasting: bool = is_lasting
-        self.may_come: bool = may_come
+        self.may_be_starting: bool = may_be_starting
         self.remedy: str = remedy
 
 
@@ -62,12 +62,12 @@ class NoAnswer(Exception):
     """No usable response arrived, so the request may or may not have taken effect."""
 
 
-class Silence(NoAnswer):
+class ResponseTimeout(NoAnswer):
     """An attempt timed out without a response, which is normal for an acquire that waits in a queue."""
 
 
 @value
-class Unanswered:
+class FailedAttempt:
     """An attempt that got no response: its endpoint and its error."""
 
     endpoint: str
@@ -91,7 +91,7 @@ class Telling(Protocol):
     Without pushes, a client learns of a lost lock at its next renewal.
     """
 
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
+    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
         """Register a callback for pushed notifications about a session.
 
         The callback gets None when the session ends, and tokens when an operator force-releases holds. An empty tuple means
@@ -111,7 +111,7 @@ class Steering(Protocol):
         """Let the transport switch the current endpoint of `endpoints` to the leader."""
 
 
-class Stream(Protocol):
+class ByteStream(Protocol):
     """A response of unknown length that is read in chunks."""
 
     async def read(self, seconds: float) -> bytes:
@@ -124,7 +124,7 @@ class Stream(Protocol):
         """Stop reading the response and free its connection."""
 
 
-class Feed(Protocol):
+class EventFeed(Protocol):
     """The events that one node delivers to one watch. Only one task may read at a time."""
 
     revision: int
@@ -151,19 +151,19 @@ class EventTransport(Transport, Protocol):
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed:
+    ) -> EventFeed:
         """Open a feed of the events under `prefix` after a revision, or from now on if `after` is None."""
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log after a revision, as JSON Lines."""
 
 
-class LateTransport:
+class LazyTransport:
     """A wrapper that creates the real transport on first use."""
 
-    def __init__(self, make: Callable[[], Transport]) -> None:
-        self._make = make
-        self._made: Transport | None = None
+    def __init__(self, factory: Callable[[], Transport]) -> None:
+        self._factory = factory
+        self._inner: Transport | None = None
         self._endpoints: Endpoints | None = None
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
@@ -172,45 +172,45 @@ class LateTransport:
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed:
+    ) -> EventFeed:
         """Open an event feed on the real transport."""
-        return await self._events().open_feed(endpoint, prefix, after, seconds=seconds)
+        return await self._event_transport().open_feed(endpoint, prefix, after, seconds=seconds)
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start an event log export on the real transport."""
-        return await self._events().open_export(endpoint, after, seconds=seconds)
+        return await self._event_transport().open_export(endpoint, after, seconds=seconds)
 
-    def _events(self) -> EventTransport:
-        made = self._transport()
-        if not isinstance(made, EventTransport):
+    def _event_transport(self) -> EventTransport:
+        inner = self._transport()
+        if not isinstance(inner, EventTransport):
             raise NotSent("this store keeps no events; use a cluster or memory://")
-        return made
+        return inner
 
     def steer(self, endpoints: Endpoints) -> None:
         """Store the endpoint list to pass to the real transport when it is created."""
         self._endpoints = endpoints
 
     def _transport(self) -> Transport:
-        if self._made is None:
-            self._made = self._make()
-            made: object = self._made
-            if self._endpoints is not None and isinstance(made, Steering):
-                made.steer(self._endpoints)
-        return self._made
+        if self._inner is None:
+            self._inner = self._factory()
+            inner: object = self._inner
+            if self._endpoints is not None and isinstance(inner, Steering):
+                inner.steer(self._endpoints)
+        return self._inner
 
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
+    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
         """Register a session's push callback, if the real transport supports pushes."""
-        made: object = self._made
-        if isinstance(made, Telling):
-            made.tell(session, told)
+        inner: object = self._inner
+        if isinstance(inner, Telling):
+            inner.tell(session, callback)
 
     def tell_no_more(self, session: str) -> None:
         """Remove a session's push callback from the real transport."""
-        made: object = self._made
-        if isinstance(made, Telling):
-            made.tell_no_more(session)
+        inner: object = self._inner
+        if isinstance(inner, Telling):
+            inner.tell_no_more(session)
 
     async def aclose(self) -> None:
         """Close the real transport if it was created."""
-        if self._made is not None:
-            await self._made.aclose()
+        if self._inner is not None:
+            await self._inner.aclose()

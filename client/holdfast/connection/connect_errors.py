@@ -25,7 +25,7 @@ _NO_SUCH_NAME: Final = {
     getattr(socket, name) for name in ("EAI_NONAME", "EAI_NODATA") if hasattr(socket, name)
 }
 
-_NO_TLS: Final = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
+_NOT_TLS_REASONS: Final = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons for a peer that does not speak TLS; the second appears from version 3.2."""
 
 UNREACHED: Final = (
@@ -40,34 +40,36 @@ def not_sent(endpoint: str, error: Exception) -> NotSent:
     """Convert an aiohttp connection error to a `NotSent` that says whether a retry may help."""
     if isinstance(error, aiohttp.InvalidURL):
         return NotSent(f"{endpoint} is not an address; use http://host:port", is_lasting=True)
-    told = f"{endpoint} cannot be reached: {reason_of(error)}"
+    message = f"{endpoint} cannot be reached: {describe_connect_error(error)}"
     cause = getattr(error, "os_error", None)
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return NotSent(told, is_lasting=True)
-    if isinstance(cause, ssl.SSLError) and cause.reason in _NO_TLS:
-        plain = f"The node speaks plain HTTP: write http://{endpoint.partition('://')[2]}"
-        return NotSent(told, is_lasting=True, remedy=plain)
+        return NotSent(message, is_lasting=True)
+    if isinstance(cause, ssl.SSLError) and cause.reason in _NOT_TLS_REASONS:
+        hint = f"It speaks plain HTTP: write http://{endpoint.partition('://')[2]}"
+        return NotSent(message, is_lasting=True, remedy=hint)
     if isinstance(cause, socket.gaierror):
-        return NotSent(told, is_lasting=cause.errno in _NO_SUCH_NAME, may_come=True)
+        return NotSent(message, is_lasting=cause.errno in _NO_SUCH_NAME, may_be_starting=True)
     if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
-        return NotSent(told, is_lasting=True, may_come=True, remedy=remedy(endpoint))
-    return NotSent(told)
+        return NotSent(
+            message, is_lasting=True, may_be_starting=True, remedy=local_cluster_hint(endpoint)
+        )
+    return NotSent(message)
 
 
-def not_taken(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:
+def classify_probe_error(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:
     """Build the `NotSent` for a health probe that was disconnected or got a reply that is not HTTP."""
     if not isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
         return NotSent(f"{endpoint}: {type(error).__name__}: {error}")
     return NotSent(
         f"{endpoint} closed the connection after the TLS handshake, probably because it does not accept the client's "
-        f"certificate: {_shown_to(tls)}",
+        f"certificate: {_describe_client_certificate(tls)}",
         is_lasting=True,
     )
 
 
-def _shown_to(tls: ssl.SSLContext | None) -> str:
+def _describe_client_certificate(tls: ssl.SSLContext | None) -> str:
     """Describe the client's TLS certificate for an error message about its rejection."""
-    files = None if tls is None else credentials.files_of(tls)
+    files = None if tls is None else credentials.tls_files_of(tls)
     if tls is None or (files is not None and files.certificate_file is None):
         return "no certificate was presented; pass `certificate_file` to `holdfast.tls_context`"
     if files is None or files.certificate_file is None:
@@ -80,7 +82,7 @@ def _shown_to(tls: ssl.SSLContext | None) -> str:
     return f"{path!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"
 
 
-def reason_of(error: Exception) -> str:
+def describe_connect_error(error: Exception) -> str:
     """Return the operating system's description of a connection failure, which is shorter than aiohttp's."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return f"its certificate is not accepted: {error.certificate_error}"
@@ -94,11 +96,11 @@ def reason_of(error: Exception) -> str:
     return cause.strerror or str(cause)  # resolver errors have their own error numbers
 
 
-def remedy(endpoint: str) -> str:
+def local_cluster_hint(endpoint: str) -> str:
     """Return advice on starting a cluster if the endpoint is a loopback address, or else an empty string."""
     host = urlsplit(endpoint).hostname or ""
     try:
-        is_here = host == "localhost" or ipaddress.ip_address(host).is_loopback
+        is_local = host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
-        is_here = False
-    return "`holdfast up` starts a cluster on this machine" if is_here else ""
+        is_local = False
+    return "`holdfast up` starts a cluster on this machine" if is_local else ""

@@ -73,12 +73,14 @@ class TlsFiles:
         )
 
 
-_made_of: Final[weakref.WeakKeyDictionary[ssl.SSLContext, TlsFiles]] = weakref.WeakKeyDictionary()
+_files_by_context: Final[weakref.WeakKeyDictionary[ssl.SSLContext, TlsFiles]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
-def files_of(context: ssl.SSLContext) -> TlsFiles | None:
+def tls_files_of(context: ssl.SSLContext) -> TlsFiles | None:
     """Return the files behind a TLS context, or None if `tls_context` did not build it."""
-    return _made_of.get(context)
+    return _files_by_context.get(context)
 
 
 def tls_context(
@@ -107,8 +109,8 @@ def tls_context(
         authorities = None if trusted is None else pem_files.blocks(trusted)
         context = ssl.create_default_context(cadata=authorities)
     except (OSError, ValueError) as error:
-        why = error.detail if isinstance(error, PemError) else reason_of(error)
-        raise ValueError(f"{str(trusted)!r} is not a valid CA certificate file: {why}") from None
+        reason = error.detail if isinstance(error, PemError) else reason_of(error)
+        raise ValueError(f"{str(trusted)!r} is not a valid CA certificate file: {reason}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if certificate_file is not None:
         certificate = small_files.path_of(str(certificate_file))
@@ -121,7 +123,7 @@ def tls_context(
             detail = f"{str(certificate)!r} with the key {str(key)!r} cannot be used: {error}"
             raise ValueError(detail) from None
     files = (None if each is None else str(each) for each in (ca_file, certificate_file, key_file))
-    _made_of[context] = TlsFiles(*files)
+    _files_by_context[context] = TlsFiles(*files)
     return context
 
 
@@ -135,14 +137,14 @@ def credentials_of(
 ) -> Credentials:
     """Load credentials from a token and files, all optional; raise `ValueError` if one is invalid."""
     try:
-        token, named = one_of(token, None if token_file is None else str(token_file))
+        token, token_path = one_of(token, None if token_file is None else str(token_file))
     except ValueError:
         detail = f"{ENV_BEARER} and a file with a bearer token are both given; give one"
         raise ValueError(detail) from None
-    if named is not None:
-        token = _read_token(small_files.path_of(named))
+    if token_path is not None:
+        token = _read_token(small_files.path_of(token_path))
     elif token is not None:
-        token = _checked(token)
+        token = _validate_token(token)
     if (ca_file, certificate_file, key_file) == (None, None, None):
         return Credentials(token)
     tls = tls_context(ca_file=ca_file, certificate_file=certificate_file, key_file=key_file)
@@ -179,7 +181,7 @@ def bearer_token(data: bytes) -> str:
     The `ValueError` for an invalid token never contains the token.
     """
     try:
-        return _checked(small_files.secret_value(data).decode("utf-8", "surrogateescape"))
+        return _validate_token(small_files.secret_value(data).decode("utf-8", "surrogateescape"))
     except NotText as error:
         raise ValueError(f"the bearer token {error}") from None
 
@@ -191,9 +193,9 @@ def _read_token(path: Path) -> str:
         raise ValueError(f"{str(path)!r} cannot be read: {reason_of(error)}") from None
 
 
-def _checked(token: str) -> str:
+def _validate_token(token: str) -> str:
     """Return the trimmed bearer token, or raise a `ValueError` that does not reveal it."""
     token = spelling.trimmed(token)
-    if (why_not := why_no_bearer(token)) is not None:
-        raise ValueError(f"the bearer token {why_not}")
+    if (reason := why_no_bearer(token)) is not None:
+        raise ValueError(f"the bearer token {reason}")
     return token

@@ -1,4 +1,4 @@
-"""The HTTP transport and the list of cluster endpoints.
+"""The HTTP transport and the parsing of node addresses.
 
 This module maps typed requests to methods and paths, and status codes to responses. Retries are in `requester.py`.
 """
@@ -20,8 +20,8 @@ from holdfast.connection.attempts import NoAnswer as NoAnswer
 from holdfast.connection.attempts import NotSent as NotSent
 from holdfast.connection.attempts import Steering as Steering
 from holdfast.connection.attempts import Transport as Transport
-from holdfast.connection.connect_errors import UNREACHED, not_sent, not_taken
-from holdfast.connection.requester import refusal
+from holdfast.connection.connect_errors import UNREACHED, classify_probe_error, not_sent
+from holdfast.connection.requester import error_from_response
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
 from holdfast.errors import ClientClosed
@@ -30,22 +30,22 @@ from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fi
 from holdfast.protocol.routes import PATHS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-    from holdfast.connection.attempts import Feed, Stream
+    from holdfast.connection.attempts import ByteStream, EventFeed
     from holdfast.runtime.clock import Clock
 
 Encoding = Literal["json", "msgpack"]
 
 CONNECT_SECONDS_MAX: Final = 2.0
 """The TCP connect timeout. A host that is down never responds, and another endpoint may be available."""
-ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum response size, enough for a page of 1,000 locks with long keys, owners and queues."""
 KEEPALIVE_SECONDS: Final = 30.0
 """How long idle connections stay open; shorter than the idle timeout of common servers and proxies."""
 
 
-class Lane(Enum):
+class PoolKind(Enum):
     """The connection pool for a kind of request. Separate pools keep waiting acquires from delaying renewals."""
 
     ACQUIRE = "acquire"
@@ -54,74 +54,23 @@ class Lane(Enum):
     STREAM = "stream"
 
 
-CONNECTIONS_MAX: Final = {Lane.ACQUIRE: 1000, Lane.CONTROL: 64, Lane.RENEW: 8, Lane.STREAM: 64}
+CONNECTIONS_MAX: Final = {
+    PoolKind.ACQUIRE: 1000,
+    PoolKind.CONTROL: 64,
+    PoolKind.RENEW: 8,
+    PoolKind.STREAM: 64,
+}
 """The size of each connection pool of a client. A waiting acquire occupies one connection."""
 
 
-_LANES: Final[dict[type[Request], Lane]] = {
-    bodies.AcquireBody: Lane.ACQUIRE,
-    bodies.OpenBody: Lane.RENEW,
-    RenewBody: Lane.RENEW,
-    CloseBody: Lane.RENEW,
+_POOL_BY_REQUEST: Final[dict[type[Request], PoolKind]] = {
+    bodies.AcquireBody: PoolKind.ACQUIRE,
+    bodies.OpenBody: PoolKind.RENEW,
+    RenewBody: PoolKind.RENEW,
+    CloseBody: PoolKind.RENEW,
 }
 
 PROBLEM_BYTES_MAX: Final = 64 * 1024
-
-LEARNT_MAX: Final = 16
-"""The maximum number of addresses accepted from a node's member list."""
-
-
-class Endpoints:
-    """The addresses of the cluster's nodes, and the one currently in use.
-
-    A client keeps its endpoint until that fails or the leader's is known.
-    """
-
-    def __init__(self, addresses: Sequence[str], draw: Callable[[], float]) -> None:
-        """Start at a random address to spread the load. `draw` returns a uniform number in [0, 1)."""
-        self._given: Final = tuple(addresses)
-        self.all: tuple[str, ...] = self._given
-        """The configured addresses, followed by those discovered from the cluster."""
-        self.draw: Final = draw
-        self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
-        """The endpoint that gets the next request."""
-        self.on_overloaded: Callable[[], None] = lambda: None
-        """A callback that runs after the client switches away from an overloaded endpoint."""
-
-    def __len__(self) -> int:
-        return len(self.all)
-
-    def after(self, endpoint: str) -> str:
-        """Return the address that follows `endpoint` in round-robin order."""
-        if endpoint not in self.all:
-            return self.all[0]  # its node was removed
-        return self.all[(self.all.index(endpoint) + 1) % len(self.all)]
-
-    def failed(self, endpoint: str) -> None:
-        """Fail over from `endpoint` to the next one, unless another request already has."""
-        if endpoint == self.current:
-            self.current = self.after(endpoint)
-
-    def overloaded(self, endpoint: str) -> None:
-        """Switch away from an overloaded endpoint temporarily."""
-        self.failed(endpoint)
-        self.on_overloaded()
-
-    def learn(self, told_by: str, addresses: Sequence[str]) -> None:
-        """Update the discovered addresses from the member list that one node reported.
-
-        That node already has the client's credential. Its list is ignored if the client reaches it at an address that is
-        not on the list, such as a proxy, because the listed addresses would not work. A TLS endpoint never adds plaintext
-        ones.
-        """
-        scheme = told_by.partition("://")[0]
-        if told_by in addresses and told_by in self.all:
-            new = [each for each in addresses if each.partition("://")[0] == scheme]
-            self.all = tuple(dict.fromkeys([*self._given, *new[:LEARNT_MAX]]))
-
-    def prefer(self, endpoint: str) -> None:
-        """Send requests to `endpoint` until it fails."""
-        self.current = endpoint
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
@@ -167,10 +116,10 @@ class HttpTransport:
         self._clock = clock
         self._encoding = encoding
         self._tls = tls
-        self._sessions: dict[Lane, aiohttp.ClientSession] = {}
+        self._sessions: dict[PoolKind, aiohttp.ClientSession] = {}
         self._is_closed = False
         self._resolver = Resolver()
-        self._greeted: set[str] = set()
+        self._probed: set[str] = set()
         media = wire.MEDIA_JSON if encoding == "json" else wire.MEDIA_MSGPACK
         self.headers: dict[str, str] = {"Accept": media}
         """The headers sent with every request, including the credential."""
@@ -180,13 +129,13 @@ class HttpTransport:
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
-        session = self._session(_LANES.get(type(request), Lane.CONTROL))
-        if endpoint not in self._greeted:
-            await self._greet(session, endpoint, seconds)
+        session = self._session(_POOL_BY_REQUEST.get(type(request), PoolKind.CONTROL))
+        if endpoint not in self._probed:
+            await self._probe_tls(session, endpoint, seconds)
         headers = self.headers
         data: bytes | None = None
         if request.__struct_fields__:
-            data = encode(self._encoding, request_fields(request))
+            data = encode_body(self._encoding, request_fields(request))
             headers = headers | self._content_type
         sent_at = self._clock.now()
         try:
@@ -200,15 +149,17 @@ class HttpTransport:
                     allow_redirects=False,
                 ) as response,
             ):
-                raw = await _read(response, ANSWER_BYTES_MAX)
-                body = decode(response.content_type, raw)
+                raw = await _read_body(response, RESPONSE_BYTES_MAX)
+                body = decode_body(response.content_type, raw)
                 return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*UNREACHED, TimeoutError)):
-                self._greeted.discard(endpoint)  # the node may reject the next connection too
+                self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _attempt_error(endpoint, error, seconds) from error
 
-    async def _greet(self, session: aiohttp.ClientSession, endpoint: str, seconds: float) -> None:
+    async def _probe_tls(
+        self, session: aiohttp.ClientSession, endpoint: str, seconds: float
+    ) -> None:
         """Check that a node accepts the client's certificate before sending a real request, or raise `NotSent`.
 
         With TLS 1.3 the client sends its request before the node checks the certificate. A rejection closes the connection
@@ -220,18 +171,18 @@ class HttpTransport:
                     self._clock.timeout(seconds),
                     session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
                 ):
-                    await _read(response, ANSWER_BYTES_MAX)
+                    await _read_body(response, RESPONSE_BYTES_MAX)
             except UNREACHED as error:
                 raise not_sent(endpoint, error) from error
             except TimeoutError as error:
                 raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
             except (aiohttp.ClientError, OSError, ValueError) as error:
-                raise not_taken(endpoint, error, self._tls) from error
-        self._greeted.add(endpoint)
+                raise classify_probe_error(endpoint, error, self._tls) from error
+        self._probed.add(endpoint)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed:
+    ) -> EventFeed:
         """Open an event feed that uses server-sent events."""
         headers = {"Accept": "text/event-stream"}
         if after is not None:
@@ -245,15 +196,15 @@ class HttpTransport:
             raise
         return feed
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log after a revision."""
         path = f"/history/export?after={after}"
         return await self._open_download(endpoint, path, {"Accept": "*/*"}, seconds)
 
     async def _open_download(
         self, endpoint: str, path: str, headers: dict[str, str], seconds: float
-    ) -> Stream:
-        session, url = self._session(Lane.STREAM), endpoint + wire.API_PREFIX + path
+    ) -> ByteStream:
+        session, url = self._session(PoolKind.STREAM), endpoint + wire.API_PREFIX + path
         try:
             async with self._clock.timeout(seconds):
                 reply = await session.get(
@@ -262,14 +213,18 @@ class HttpTransport:
                 if reply.status == 200:
                     return HttpStream(reply, self._clock)
                 async with reply:
-                    body = decode(reply.content_type, await _read(reply, PROBLEM_BYTES_MAX))
+                    body = decode_body(
+                        reply.content_type, await _read_body(reply, PROBLEM_BYTES_MAX)
+                    )
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise _attempt_error(endpoint, error, seconds) from error
-        raise refusal(response_from_http(reply.status, body, self._clock.now(), endpoint))
+        raise error_from_response(
+            response_from_http(reply.status, body, self._clock.now(), endpoint)
+        )
 
     def stream_session(self) -> aiohttp.ClientSession:
         """Return the aiohttp session for long-lived connections."""
-        return self._session(Lane.STREAM)
+        return self._session(PoolKind.STREAM)
 
     async def aclose(self) -> None:
         """Close all connection pools and reject further requests."""
@@ -278,18 +233,18 @@ class HttpTransport:
             await session.close()
         self._sessions.clear()
 
-    def _session(self, lane: Lane) -> aiohttp.ClientSession:
+    def _session(self, pool: PoolKind) -> aiohttp.ClientSession:
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        session = self._sessions.get(lane)
+        session = self._sessions.get(pool)
         if session is None:
             connector = aiohttp.TCPConnector(
-                limit=CONNECTIONS_MAX[lane],
+                limit=CONNECTIONS_MAX[pool],
                 keepalive_timeout=KEEPALIVE_SECONDS,
                 ssl=self._tls if self._tls is not None else True,
                 resolver=self._resolver,
             )
-            session = self._sessions[lane] = aiohttp.ClientSession(
+            session = self._sessions[pool] = aiohttp.ClientSession(
                 connector=connector,
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS_MAX),
                 cookie_jar=aiohttp.DummyCookieJar(),
@@ -338,7 +293,7 @@ def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent |
     return NoAnswer(f"{endpoint}: {type(error).__name__}: {error}")
 
 
-def encode(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
+def encode_body(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
     """Serialize a request body as JSON or MessagePack."""
     if encoding == "msgpack":
         packed: bytes = msgpack.packb(dict(body))
@@ -346,7 +301,7 @@ def encode(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
     return json.dumps(body, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def decode(content_type: str, raw: bytes) -> Mapping[str, Any]:
+def decode_body(content_type: str, raw: bytes) -> Mapping[str, Any]:
     """Parse a response body; raise `ValueError` if it cannot be from a node, such as a proxy's error page."""
     if content_type in (wire.MEDIA_JSON, wire.MEDIA_PROBLEM):
         body = json.loads(raw)
@@ -361,7 +316,7 @@ def decode(content_type: str, raw: bytes) -> Mapping[str, Any]:
     return body
 
 
-async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     raw = bytearray()
     async for chunk in response.content.iter_any():
         raw += chunk

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Set
 
-FRAMES_ON_WAY_MAX: Final = 2
+FRAMES_IN_FLIGHT_MAX: Final = 2
 """The maximum number of sent frames that have had no response yet."""
-ARRAY_HEAD_BYTES: Final = 3
+ARRAY_HEADER_BYTES: Final = 3
 """The size of the MessagePack header of an array with up to 65,535 elements."""
 
 
 class Outbox:
     """The queue of unsent requests of one stream connection."""
 
-    def __init__(self, asked: Mapping[int, object], refuse: Callable[[int, str], None]) -> None:
+    def __init__(self, pending: Mapping[int, object], refuse: Callable[[int, str], None]) -> None:
         """Create an empty outbox. `pending` holds the unanswered calls by number; `refuse` fails an oversized request."""
         self.waiting: Final[dict[int, bytes]] = {}
         """The encoded unsent requests by call number, in submission order."""
@@ -33,10 +33,10 @@ class Outbox:
         """The call numbers of unsent lease renewals."""
         self.operations_max: int = 1
         self.bytes_max: int = 0
-        self._asked = asked
+        self._pending = pending
         self._refuse = refuse
-        self._on_way: list[Set[int]] = []
-        self._renewals_on_way: list[Set[int]] = []
+        self._in_flight: list[Set[int]] = []
+        self._renewals_in_flight: list[Set[int]] = []
 
     def withdraw(self, number: int) -> bool:
         """Remove an unsent request from the queue; return False if it was already sent."""
@@ -47,50 +47,50 @@ class Outbox:
     def next_frame(self) -> bytes:
         """Return the next frame to send, or empty bytes if nothing may be sent now."""
         waiting = self.waiting
-        if not waiting or not self._may_leave():
+        if not waiting or not self._can_send():
             return b""
         do_all_fit = (
             len(waiting) <= self.operations_max
-            and ARRAY_HEAD_BYTES + sum(map(len, waiting.values())) <= self.bytes_max
+            and ARRAY_HEADER_BYTES + sum(map(len, waiting.values())) <= self.bytes_max
         )
-        frame = waiting.copy() if do_all_fit else self._first_that_fit()
+        frame = waiting.copy() if do_all_fit else self._fill_frame()
         for number in frame:
             del waiting[number]
-        self._left(frame.keys())
-        return array_of(frame.values())
+        self._record_sent(frame.keys())
+        return pack_array(frame.values())
 
-    def _may_leave(self) -> bool:
+    def _can_send(self) -> bool:
         """Return whether the in-flight limit allows another frame. Renewals may join any other request."""
-        self._on_way = self._unanswered(self._on_way)
-        if len(self._on_way) >= FRAMES_ON_WAY_MAX:
+        self._in_flight = self._unanswered_frames(self._in_flight)
+        if len(self._in_flight) >= FRAMES_IN_FLIGHT_MAX:
             return False
-        self._renewals_on_way = self._unanswered(self._renewals_on_way)
+        self._renewals_in_flight = self._unanswered_frames(self._renewals_in_flight)
         has_more_than_renewals = len(self.waiting) > len(self.renewals)
-        return has_more_than_renewals or len(self._renewals_on_way) < FRAMES_ON_WAY_MAX
+        return has_more_than_renewals or len(self._renewals_in_flight) < FRAMES_IN_FLIGHT_MAX
 
-    def _unanswered(self, frames: list[Set[int]]) -> list[Set[int]]:
-        return [frame for frame in frames if self._asked.keys() >= frame]
+    def _unanswered_frames(self, frames: list[Set[int]]) -> list[Set[int]]:
+        return [frame for frame in frames if self._pending.keys() >= frame]
 
-    def _left(self, frame: Set[int]) -> None:
+    def _record_sent(self, frame: Set[int]) -> None:
         calls = frame
         if self.waits or self.renewals:
             calls = frame - self.waits - self.renewals
             if renewals := frame & self.renewals:
-                self._renewals_on_way.append(renewals)
+                self._renewals_in_flight.append(renewals)
             self.waits.difference_update(frame)
             self.renewals.difference_update(frame)
         if calls:
-            self._on_way.append(calls)
+            self._in_flight.append(calls)
 
-    def _first_that_fit(self) -> dict[int, bytes]:
+    def _fill_frame(self) -> dict[int, bytes]:
         """Return the oldest requests that fit in one frame.
 
         A request that exceeds the frame size by itself is refused, because sending it would close the connection.
         """
         frame: dict[int, bytes] = {}
-        size = ARRAY_HEAD_BYTES
+        size = ARRAY_HEADER_BYTES
         for number, packed in self.waiting.copy().items():
-            if ARRAY_HEAD_BYTES + len(packed) > self.bytes_max:
+            if ARRAY_HEADER_BYTES + len(packed) > self.bytes_max:
                 self.withdraw(number)
                 self._refuse(
                     number,
@@ -104,7 +104,7 @@ class Outbox:
         return frame
 
 
-def array_of(entries: Collection[bytes]) -> bytes:
+def pack_array(entries: Collection[bytes]) -> bytes:
     """Join encoded elements into a MessagePack array, or return empty bytes if there are none."""
     count = len(entries)
     if count == 0:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from holdfast.connection.attempts import Answer, NoAnswer, Unanswered
+from holdfast.connection.attempts import Answer, FailedAttempt, NoAnswer
 from holdfast.connection.stream_frames import answer_of
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast.connection.stream_frames import Entry
 
 
-class Carrier(Protocol):
+class CallConnection(Protocol):
     """The part of a stream connection that a pending call uses."""
 
     @property
@@ -41,7 +41,7 @@ class Sent(msgspec.Struct, eq=False):
     `__init__` takes three times as long, and every lock cycle creates two.
     """
 
-    connection: Carrier
+    connection: CallConnection
     number: int
     sent_at: float
     give_up_at: float
@@ -58,27 +58,27 @@ class Sent(msgspec.Struct, eq=False):
 
     def outcome(
         self, result: Entry | NotSent | NoAnswer, request: Request | None = None
-    ) -> Answer | Unanswered:
+    ) -> Answer | FailedAttempt:
         """Decode the future's result into a response or a failed attempt. Grants and opened sessions need `request`."""
         endpoint = self.endpoint
         if not isinstance(result, list):
             self.forget()
-            return Unanswered(endpoint, result)
+            return FailedAttempt(endpoint, result)
         try:
             return answer_of(result, request, self.sent_at, endpoint)
         except (AttributeError, ValueError, LookupError, TypeError) as error:
-            return self._unreadable(error)
+            return self._decode_failure(error)
 
-    def granted(
+    def decode_grant(
         self, result: Entry | NotSent | NoAnswer, key: str
-    ) -> Granted | Answer | Unanswered:
+    ) -> Granted | Answer | FailedAttempt:
         """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
         if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
             return self.outcome(result)
         try:
             # Fields that a newer node adds at the end are ignored.
-            token, remaining_ms, fence, horizon, (last,) = result[2:7]
-            note = result[7][0] if len(result) > 7 and result[7] else None
+            token, remaining_ms, fence, horizon, (previous,) = result[2:7]
+            checkpoint = result[7][0] if len(result) > 7 and result[7] else None
             parts = (
                 self.sent_at,
                 remaining_ms / MS_PER_SECOND,
@@ -86,20 +86,20 @@ class Sent(msgspec.Struct, eq=False):
                 {key: int(fence)},
                 (key,),
                 "exclusive",
-                {key: None if last is None else Previous(*last[:5])},
+                {key: None if previous is None else Previous(*previous[:5])},
                 horizon,
-                {key: None if note is None else Checkpoint(*note[:2])},
+                {key: None if checkpoint is None else Checkpoint(*checkpoint[:2])},
                 None,
                 result[8] if len(result) > 8 else None,
             )
             return tuple.__new__(Granted, parts)  # skips the Python-level constructor
         except (ValueError, LookupError, TypeError) as error:
-            return self._unreadable(error)
+            return self._decode_failure(error)
 
-    def _unreadable(self, error: Exception) -> Unanswered:
+    def _decode_failure(self, error: Exception) -> FailedAttempt:
         unreadable = NoAnswer(f"{self.endpoint} sent a response that cannot be read")
         unreadable.__cause__ = error
-        return Unanswered(self.endpoint, unreadable)
+        return FailedAttempt(self.endpoint, unreadable)
 
     def stop(self) -> None:
         """Wake the waiting caller with `NoResponse`."""

@@ -1,7 +1,7 @@
 """Retries and failover: sends a request until it has a definite response or times out.
 
 A retry always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request id, a
-token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
+token or a client-chosen id. `no_leader` and `mark_overloaded` are retried; other refusals are returned. A timeout raises
 `Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
 """
 
@@ -14,8 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast import wire
 from holdfast.connection import retry
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent, Silence, Transport, Unanswered
-from holdfast.connection.retry import Failure
+from holdfast.connection.attempts import (
+    Answer,
+    FailedAttempt,
+    NoAnswer,
+    NotSent,
+    ResponseTimeout,
+    Transport,
+)
+from holdfast.connection.retry import FailureKind
 from holdfast.errors import (
     BadRequest,
     HoldfastError,
@@ -36,7 +43,7 @@ from holdfast.runtime.values import value
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.http import Endpoints
+    from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.pending_call import Sent
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
@@ -44,13 +51,13 @@ if TYPE_CHECKING:
 
 ATTEMPT_SECONDS: Final = 3.0
 """The timeout of one attempt that does not wait for a lock. A healthy node responds in milliseconds."""
-REASK_SECONDS: Final = 10.0
+RESEND_INTERVAL_SECONDS: Final = 10.0
 """The interval at which a waiting acquire is resent through the next endpoint.
 
 It bounds how long a frozen node can hide a grant. It also extends the wait at the cluster (at most 30 s a call) early
 enough to keep the place in the queue.
 """
-ASKS_PENDING_MAX: Final = 4
+OPEN_ATTEMPTS_MAX: Final = 4
 """The maximum number of concurrent attempts of one waiting acquire."""
 
 _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
@@ -62,15 +69,15 @@ NOT_ACQUIRED_CODES: Final = (
 
 
 @dataclass(slots=True)
-class Tries:
+class RetryState:
     """The state of one request across its retries."""
 
     attempts: int = 0
     may_have_acted: bool = False
-    last: str = "nothing was tried"
+    last_error: str = "nothing was tried"
     refused: str = ""
-    """The last `no_leader` or `overloaded` message, which explains more than a later timeout."""
-    hopeless: int = 0
+    """The last `no_leader` or `mark_overloaded` message, which explains more than a later timeout."""
+    lasting_failures: int = 0
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None
     """The connection error of the last attempt, if it had one."""
@@ -79,10 +86,10 @@ class Tries:
 
 
 @value
-class Conclusion:
+class FinalResponse:
     """The definite response to a request, and whether an earlier attempt may have taken effect."""
 
-    answer: Answer
+    response: Answer
     may_have_acted: bool
 
 
@@ -94,8 +101,8 @@ class Requester:
     endpoints: Endpoints
     clock: Clock
     draw: Callable[[], float]
-    policy: retry.Policy = field(default_factory=retry.Policy)
-    has_answered: bool = False
+    policy: retry.RetryPolicy = field(default_factory=retry.RetryPolicy)
+    has_responded: bool = False
     """Whether any node has ever responded, which tells a restarting cluster from a wrong address."""
 
     settle: Callable[[], None] = lambda: None
@@ -121,8 +128,8 @@ class Requester:
         attempt_seconds: float = ATTEMPT_SECONDS,
         on_failure: Callable[[str], object] = lambda _: None,
         ended: asyncio.Future[str] | None = None,
-        first: Answer | Unanswered | None = None,
-    ) -> Conclusion:
+        first: Answer | FailedAttempt | None = None,
+    ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
         Args:
@@ -137,94 +144,96 @@ class Requester:
             Unreachable: No attempt took effect.
             UnknownOutcome: An attempt may have taken effect.
         """
-        tries: Tries | None = None
+        state: RetryState | None = None
         while True:
             endpoint = self.endpoints.current
             seconds = min(attempt_seconds, max(give_up_at - self.clock.now(), 0.0))
             try:
                 if first is None:
-                    answer = await self.transport.attempt(endpoint, request, seconds=seconds)
+                    response = await self.transport.attempt(endpoint, request, seconds=seconds)
                 else:
                     endpoint, tried, first = first.endpoint, first, None
-                    if isinstance(tried, Unanswered):
+                    if isinstance(tried, FailedAttempt):
                         raise tried.error
-                    answer = tried
+                    response = tried
             except (NotSent, NoAnswer) as error:
-                outcome = _unanswered(error)
+                outcome = _classify_transport_error(error)
             else:
-                self.has_answered = True
-                failed = None if answer.code is None else _failed(endpoint, answer)
+                self.has_responded = True
+                failed = None if response.code is None else _retryable_failure(endpoint, response)
                 if failed is None:
-                    return Conclusion(answer, tries is not None and tries.may_have_acted)
+                    return FinalResponse(response, state is not None and state.may_have_acted)
                 outcome = failed
-            tries = tries or Tries()
-            tries.attempts += 1
-            on_failure(outcome.told)
+            state = state or RetryState()
+            state.attempts += 1
+            on_failure(outcome.message)
             if ended is not None and ended.done():
                 give_up_at = -math.inf
-            await self._pause(tries, outcome, endpoint, give_up_at)
+            await self._back_off(state, outcome, endpoint, give_up_at)
 
-    async def ask_waiting(
+    async def request_with_wait(
         self,
         request_for: Callable[[int], Request],
         *,
         wait_until: float,
-        patience: float,
+        request_timeout: float,
         ended: asyncio.Future[str],
-        first: Answer | Unanswered | None = None,
-    ) -> Conclusion | None:
+        first: Answer | FailedAttempt | None = None,
+    ) -> FinalResponse | None:
         """Send an acquire that waits in the queue, and resend it before each attempt's wait expires.
 
         `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded attempt's error
         is ignored. The first definite response of any attempt counts. Returns None if the session has `ended`, and gives up
         `request_timeout` seconds after `wait_until`.
         """
-        give_up_at = wait_until + patience
-        tries = Tries()
-        pending: list[asyncio.Task[Answer | _Failed]] = []
+        give_up_at = wait_until + request_timeout
+        state = RetryState()
+        pending: list[asyncio.Task[Answer | _RetryableFailure]] = []
         endpoint = self.endpoints.current
         try:
             while True:
-                tries.attempts += 1
+                state.attempts += 1
                 if first is None:
-                    while len(pending) >= ASKS_PENDING_MAX:
+                    while len(pending) >= OPEN_ATTEMPTS_MAX:
                         pending.pop(0).cancel()
                     left = max(wait_until - self.clock.now(), 0.0)
-                    wait_ms = wait_ms_of(left)
+                    wait_ms = capped_wait_ms(left)
                     newest = asyncio.create_task(
-                        self._attempt(endpoint, request_for(wait_ms), left + patience)
+                        self._attempt(endpoint, request_for(wait_ms), left + request_timeout)
                     )
                     pending.append(newest)
-                    turn_at = self.clock.now() + (REASK_SECONDS if wait_ms else ATTEMPT_SECONDS)
-                    outcome = await self._first(pending, newest, turn_at, ended)
+                    resend_at = self.clock.now() + (
+                        RESEND_INTERVAL_SECONDS if wait_ms else ATTEMPT_SECONDS
+                    )
+                    outcome = await self._wait_for_outcome(pending, newest, resend_at, ended)
                 else:
-                    endpoint, outcome, first = first.endpoint, _outcome_of(first), None
+                    endpoint, outcome, first = first.endpoint, _classify_first_attempt(first), None
                 if ended.done():
                     return None
                 if isinstance(outcome, Answer):
-                    return Conclusion(outcome, tries.may_have_acted)
+                    return FinalResponse(outcome, state.may_have_acted)
                 if outcome is None:  # no response yet, which is normal while waiting
-                    tries.may_have_acted = True
-                    tries.last = f"{endpoint} did not respond"
+                    state.may_have_acted = True
+                    state.last_error = f"{endpoint} did not respond"
                     endpoint = self.endpoints.after(endpoint)
                     if self.clock.now() >= give_up_at:
-                        _give_up(tries)
+                        _give_up(state)
                 else:
-                    await self._pause(tries, outcome, endpoint, give_up_at, wait_until)
+                    await self._back_off(state, outcome, endpoint, give_up_at, wait_until)
                     endpoint = self.endpoints.current
         finally:
             for task in pending:
                 task.cancel()
 
-    async def _first(
+    async def _wait_for_outcome(
         self,
-        pending: list[asyncio.Task[Answer | _Failed]],
-        newest: asyncio.Task[Answer | _Failed],
-        turn_at: float,
+        pending: list[asyncio.Task[Answer | _RetryableFailure]],
+        newest: asyncio.Task[Answer | _RetryableFailure],
+        resend_at: float,
         ended: asyncio.Future[str],
-    ) -> Answer | _Failed | None:
+    ) -> Answer | _RetryableFailure | None:
         """Return the first definite response of any attempt, the failure of the newest attempt, or None at `resend_at`."""
-        timer = asyncio.create_task(self.clock.sleep_until(turn_at))
+        timer = asyncio.create_task(self.clock.sleep_until(resend_at))
         try:
             while True:
                 awaited: list[asyncio.Future[Any]] = [*pending, timer, ended]
@@ -239,17 +248,23 @@ class Requester:
         finally:
             timer.cancel()
 
-    async def _attempt(self, endpoint: str, request: Request, seconds: float) -> Answer | _Failed:
+    async def _attempt(
+        self, endpoint: str, request: Request, seconds: float
+    ) -> Answer | _RetryableFailure:
         try:
-            answer = await self.transport.attempt(endpoint, request, seconds=seconds)
+            response = await self.transport.attempt(endpoint, request, seconds=seconds)
         except (NotSent, NoAnswer) as error:
-            return _unanswered(error)
-        return answer if answer.code is None else _failed(endpoint, answer) or answer
+            return _classify_transport_error(error)
+        return (
+            response
+            if response.code is None
+            else _retryable_failure(endpoint, response) or response
+        )
 
-    async def _pause(
+    async def _back_off(
         self,
-        tries: Tries,
-        failed: _Failed,
+        state: RetryState,
+        failed: _RetryableFailure,
         endpoint: str,
         give_up_at: float,
         wait_until: float = math.inf,
@@ -258,22 +273,22 @@ class Requester:
 
         A node's `retry_after` never extends the caller's own wait, which ends at `wait_until`.
         """
-        tries.last = failed.told
-        if failed.failure is Failure.REFUSED:
-            tries.refused = failed.told
-        tries.may_have_acted |= failed.failure is Failure.UNKNOWN
-        tries.hopeless = tries.hopeless + 1 if failed.is_lasting else 0
-        tries.unsent = failed.unsent
-        leave = self.endpoints.overloaded if failed.is_overloaded else self.endpoints.failed
+        state.last_error = failed.message
+        if failed.failure is FailureKind.REFUSED:
+            state.refused = failed.message
+        state.may_have_acted |= failed.failure is FailureKind.UNKNOWN
+        state.lasting_failures = state.lasting_failures + 1 if failed.is_lasting else 0
+        state.unsent = failed.unsent
+        leave = self.endpoints.mark_overloaded if failed.is_overloaded else self.endpoints.failed
         leave(endpoint)
-        if give_up_at < math.inf and self._is_hopeless(tries, failed):
-            tries.others = len(self.endpoints) - 1
-            _give_up(tries)
+        if give_up_at < math.inf and self._should_fail_fast(state, failed):
+            state.others = len(self.endpoints) - 1
+            _give_up(state)
         now = self.clock.now()
-        delay = retry.decide(
+        delay = retry.next_retry_delay(
             self.policy,
             failure=failed.failure,
-            attempts=tries.attempts,
+            attempts=state.attempts,
             endpoints=len(self.endpoints),
             now=now,
             give_up_at=give_up_at,
@@ -281,101 +296,109 @@ class Requester:
             retry_after=failed.retry_after,
         )
         if delay is None:
-            _give_up(tries)
+            _give_up(state)
         if delay > 0:
             end_of_wait = max(wait_until, now + self.policy.backoff_first)
             await self.clock.sleep_until(min(now + delay, end_of_wait))
 
-    def _is_hopeless(self, tries: Tries, failed: _Failed) -> bool:
+    def _should_fail_fast(self, state: RetryState, failed: _RetryableFailure) -> bool:
         """Return whether to stop retrying: the store reports a lasting fault, or no endpoint was ever reachable."""
-        if failed.failure is Failure.REFUSED:
+        if failed.failure is FailureKind.REFUSED:
             return failed.is_lasting
-        return tries.hopeless >= len(self.endpoints) and not self.has_answered
+        return state.lasting_failures >= len(self.endpoints) and not self.has_responded
 
 
 @dataclass(frozen=True, slots=True)
-class _Failed:
-    failure: Failure
-    told: str
+class _RetryableFailure:
+    failure: FailureKind
+    message: str
     retry_after: float = 0.0
     is_overloaded: bool = False
     is_lasting: bool = False
     unsent: NotSent | None = None
 
 
-def _outcome_of(first: Answer | Unanswered) -> Answer | _Failed | None:
+def _classify_first_attempt(first: Answer | FailedAttempt) -> Answer | _RetryableFailure | None:
     """Classify the fast-path attempt of a waiting acquire; return None if it merely timed out."""
-    if isinstance(first, Unanswered):
-        return None if isinstance(first.error, Silence) else _unanswered(first.error)
-    return first if first.code is None else _failed(first.endpoint, first) or first
+    if isinstance(first, FailedAttempt):
+        return (
+            None
+            if isinstance(first.error, ResponseTimeout)
+            else _classify_transport_error(first.error)
+        )
+    return first if first.code is None else _retryable_failure(first.endpoint, first) or first
 
 
-def _unanswered(error: NotSent | NoAnswer) -> _Failed:
+def _classify_transport_error(error: NotSent | NoAnswer) -> _RetryableFailure:
     if isinstance(error, NoAnswer):
-        return _Failed(Failure.UNKNOWN, str(error))
-    return _Failed(Failure.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error)
+        return _RetryableFailure(FailureKind.UNKNOWN, str(error))
+    return _RetryableFailure(
+        FailureKind.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error
+    )
 
 
-def _failed(endpoint: str, answer: Answer) -> _Failed | None:
+def _retryable_failure(endpoint: str, response: Answer) -> _RetryableFailure | None:
     """Return the failure to retry for an error response, or None if the response is definite."""
-    code = answer.code
-    told = f"{endpoint}: {code}: {answer.body.get('detail', '')}"
+    code = response.code
+    message = f"{endpoint}: {code}: {response.body.get('detail', '')}"
     if code in BUSY_CODES:
-        after = float(answer.body.get("retry_after_ms") or 0) / MS_PER_SECOND
+        after = float(response.body.get("retry_after_ms") or 0) / MS_PER_SECOND
         # A full or read-only store also changes nothing, but reports that a retry will not help.
-        is_lasting = answer.body.get("lasting") is True
-        return _Failed(Failure.REFUSED, told, after, code == wire.Code.OVERLOADED, is_lasting)
-    if code == wire.Code.UNKNOWN_OUTCOME or error_status(answer) >= 500:
-        return _Failed(Failure.UNKNOWN, told)
+        is_lasting = response.body.get("lasting") is True
+        return _RetryableFailure(
+            FailureKind.REFUSED, message, after, code == wire.Code.OVERLOADED, is_lasting
+        )
+    if code == wire.Code.UNKNOWN_OUTCOME or error_status(response) >= 500:
+        return _RetryableFailure(FailureKind.UNKNOWN, message)
     return None
 
 
-def wait_ms_of(seconds: float) -> int:
+def capped_wait_ms(seconds: float) -> int:
     """Convert the remaining wait to milliseconds, rounded up and capped at the limit for one request."""
     return wire.WAIT_MS_MAX if seconds * 1000 >= wire.WAIT_MS_MAX else math.ceil(seconds * 1000)
 
 
-def seconds_of_wait(seconds: float) -> float:
+def wait_attempt_timeout(seconds: float) -> float:
     """Return the timeout for one attempt of an acquire that may wait for `seconds`."""
-    return min(REASK_SECONDS, seconds)
+    return min(RESEND_INTERVAL_SECONDS, seconds)
 
 
-def _give_up(tries: Tries) -> NoReturn:
-    before = f"; before: {tries.refused}" if tries.refused not in ("", tries.last) else ""
-    told = f"last: {tries.last}{before}"
-    if tries.may_have_acted:
-        raise UnknownOutcome(f"the request timed out and may have taken effect ({told})")
-    if tries.hopeless:
+def _give_up(state: RetryState) -> NoReturn:
+    before = f"; before: {state.refused}" if state.refused not in ("", state.last_error) else ""
+    message = f"last: {state.last_error}{before}"
+    if state.may_have_acted:
+        raise UnknownOutcome(f"timed out with an unknown outcome ({message})")
+    if state.lasting_failures:
         raise (
-            Unreachable(tries.last)
-            if tries.unsent is None
-            else unreachable(tries.unsent, tries.others)
+            Unreachable(state.last_error)
+            if state.unsent is None
+            else unreachable(state.unsent, state.others)
         )
-    raise Unreachable(f"no node accepted the request before the timeout ({told})")
+    raise Unreachable(f"no node accepted the request before the timeout ({message})")
 
 
 def unreachable(error: NotSent, others: int = 0) -> Unreachable:
     """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
     where = f" (nor can the other {others})" if others else ""
-    told = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
-    told._may_come = error.may_come
-    return told
+    message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
+    message._may_be_starting = error.may_be_starting
+    return message
 
 
-def error_status(answer: Answer) -> int:
+def error_status(response: Answer) -> int:
     """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
-    return int(answer.body.get("status") or _STATUS_BY_CODE.get(answer.code, 0))
+    return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
 
 
-def refusal(answer: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
+def error_from_response(response: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
     """Build the exception that corresponds to a definite error response."""
-    body: Any = answer.body
-    code = answer.code or ""
+    body: Any = response.body
+    code = response.code or ""
     detail = str(body.get("detail") or body.get("title") or "refused")
     if (other := why_not(code, body, keys)) is not None:
         return other
     message = f"{code}: {detail}"
-    status = error_status(answer)
+    status = error_status(response)
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         field = body.get("field")
         return BadRequest(message, code=code, detail=detail, status=status, field=field)

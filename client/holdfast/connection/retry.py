@@ -21,7 +21,7 @@ An attempt without time for a response would only turn `Unreachable` into `Unkno
 """
 
 
-class Failure(Enum):
+class FailureKind(Enum):
     """The reason why an attempt got no definite response."""
 
     NOT_SENT = "not_sent"  # no connection: took no effect
@@ -30,7 +30,7 @@ class Failure(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class RetryPolicy:
     """The backoff bounds in seconds, and the attempt limit."""
 
     backoff_first: float = 0.05
@@ -38,10 +38,10 @@ class Policy:
     attempts_max: int = ATTEMPTS_MAX
 
 
-def decide(
-    policy: Policy,
+def next_retry_delay(
+    policy: RetryPolicy,
     *,
-    failure: Failure,
+    failure: FailureKind,
     attempts: int,
     endpoints: int,
     now: float,
@@ -56,7 +56,7 @@ def decide(
     """
     if attempts >= policy.attempts_max or now >= give_up_at:
         return None
-    if failure is not Failure.REFUSED and attempts < endpoints:
+    if failure is not FailureKind.REFUSED and attempts < endpoints:
         return 0.0
     doublings = min(max(attempts - 1, 0), 16)
     ceiling = min(policy.backoff_max, policy.backoff_first * 2.0**doublings)

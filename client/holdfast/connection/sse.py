@@ -13,7 +13,7 @@ EVENT_BYTES_MAX: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class SseEvent:
     """One server-sent event. A heartbeat has an id but no data."""
 
     id: str | None
@@ -21,49 +21,49 @@ class Frame:
     data: str | None
 
 
-class Malformed(ValueError):
+class MalformedEventStream(ValueError):
     """The server-sent event stream is not UTF-8, or has an oversized event."""
 
 
-class Parser:
+class SseParser:
     """An incremental parser that turns byte chunks into server-sent events."""
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._partial_line = b""
         self._lines: list[bytes] = []
         self._size = 0
 
-    def feed(self, piece: bytes) -> list[Frame]:
+    def feed(self, chunk: bytes) -> list[SseEvent]:
         """Parse a chunk and return the events that it completes, or raise `MalformedEventStream`."""
-        *lines, self._rest = (self._rest + piece).split(b"\n")
-        frames: list[Frame] = []
+        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
+        frames: list[SseEvent] = []
         for line in (each.removesuffix(b"\r") for each in lines):
             self._size += len(line)
             if line:
                 self._lines.append(line)
             elif self._lines:
-                frames.append(_frame(self._lines))
+                frames.append(_parse_event(self._lines))
             if not line:
                 self._lines, self._size = [], 0
-            self._check(self._size)
-        self._check(self._size + len(self._rest))
+            self._check_size(self._size)
+        self._check_size(self._size + len(self._partial_line))
         return frames
 
-    def _check(self, size: int) -> None:
+    def _check_size(self, size: int) -> None:
         if size > EVENT_BYTES_MAX:
-            raise Malformed(f"an event is longer than {EVENT_BYTES_MAX} bytes")
+            raise MalformedEventStream(f"an event is longer than {EVENT_BYTES_MAX} bytes")
 
 
-def _frame(lines: list[bytes]) -> Frame:
+def _parse_event(lines: list[bytes]) -> SseEvent:
     fields: dict[str, list[str]] = {}
     for line in lines:
         try:
             name, _, value = line.decode().partition(":")
         except UnicodeDecodeError as error:
-            raise Malformed("the event stream is not UTF-8") from error
+            raise MalformedEventStream("the event stream is not UTF-8") from error
         fields.setdefault(name, []).append(value.removeprefix(" "))
     data = fields.get("data")
-    return Frame(
+    return SseEvent(
         id=fields["id"][-1] if "id" in fields else None,
         event=fields.get("event", ["message"])[-1],
         data=None if data is None else "\n".join(data),

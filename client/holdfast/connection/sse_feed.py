@@ -10,71 +10,71 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.sse import Malformed, Parser
+from holdfast.connection.sse import MalformedEventStream, SseParser
 from holdfast.errors import NoLongerKept
 from holdfast.results.records import record_of
 
 if TYPE_CHECKING:
-    from holdfast.connection.attempts import Stream
-    from holdfast.connection.sse import Frame
+    from holdfast.connection.attempts import ByteStream
+    from holdfast.connection.sse import SseEvent
     from holdfast.results.records import Record
 
 
 class SseFeed:
     """An event feed that reads server-sent events from an HTTP response."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: ByteStream) -> None:
         self.revision: int = -1
         self._stream = stream
-        self._parser = Parser()
+        self._parser = SseParser()
         self._records: list[Record] = []
-        self._told = 0
-        self._end: Exception | None = None
+        self._received_revision = 0
+        self._error: Exception | None = None
 
     async def begin(self, seconds: float) -> None:
         """Wait until the node reports the revision at which the feed starts."""
         while self.revision < 0:
-            await self._take_piece(seconds)
+            await self._read_chunk(seconds)
 
     async def read(self, seconds: float) -> list[Record]:
         """Return the buffered events, reading one more chunk if there is nothing new."""
-        if self.revision == self._told:
-            await self._take_piece(seconds)
+        if self.revision == self._received_revision:
+            await self._read_chunk(seconds)
         records, self._records = self._records, []
-        self.revision = self._told
+        self.revision = self._received_revision
         return records
 
     def close(self) -> None:
         """Close the HTTP response that carries the events."""
         self._stream.close()
 
-    async def _take_piece(self, seconds: float) -> None:
-        if self._end is not None:
-            raise self._end
-        piece = await self._stream.read(seconds)
-        if not piece:
+    async def _read_chunk(self, seconds: float) -> None:
+        if self._error is not None:
+            raise self._error
+        chunk = await self._stream.read(seconds)
+        if not chunk:
             raise NoAnswer("the node ended the stream")
         try:
-            frames = self._parser.feed(piece)
-        except Malformed as error:
+            frames = self._parser.feed(chunk)
+        except MalformedEventStream as error:
             raise NoAnswer(str(error)) from error
         for frame in frames:
-            self._take(frame)
+            self._handle_event(frame)
 
-    def _take(self, frame: Frame) -> None:
+    def _handle_event(self, frame: SseEvent) -> None:
         if frame.data is not None:
             data: dict[str, Any] = json.loads(frame.data)
             if frame.event == "gone":
-                self._end = _end_of(data)
+                self._error = _error_from_gone_event(data)
             elif frame.event == "at":
-                self.revision = self._told = int(data["revision"])
+                self.revision = self._received_revision = int(data["revision"])
             else:
                 self._records.append(record_of(data))
         if frame.id is not None and frame.id.isdecimal():
-            self._told = int(frame.id)
+            self._received_revision = int(frame.id)
 
 
-def _end_of(gone: dict[str, Any]) -> Exception:
+def _error_from_gone_event(gone: dict[str, Any]) -> Exception:
     """Convert the node's final `gone` event to `NoLongerKept`, or to `NoResponse` if the watch can resume elsewhere."""
     detail = str(gone.get("detail", ""))
     if gone.get("reason") == wire.Code.NO_LONGER_KEPT:

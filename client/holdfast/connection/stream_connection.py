@@ -20,9 +20,9 @@ import msgpack
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent, Silence, Unanswered
-from holdfast.connection.http import ANSWER_BYTES_MAX
-from holdfast.connection.outbox import Outbox, array_of
+from holdfast.connection.attempts import Answer, FailedAttempt, NoAnswer, NotSent, ResponseTimeout
+from holdfast.connection.http import RESPONSE_BYTES_MAX
+from holdfast.connection.outbox import Outbox, pack_array
 from holdfast.connection.pending_call import Sent
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
@@ -42,17 +42,17 @@ WINDOW_RESERVE: Final = 64
 CLOSE_SECONDS: Final = 1.0
 """The timeout of the WebSocket close handshake, which a frozen node never completes."""
 
-CANCELLED: Final = "its tasks were cancelled"
+CANCELLED_REASON: Final = "its tasks were cancelled"
 """The close reason when the connection's tasks are cancelled, as at the end of `asyncio.run`.
 
 Blocks that unwind afterwards release their locks over a new connection.
 """
 
 
-class Listener(Protocol):
+class WatchListener(Protocol):
     """The receiver of one watch's messages on a stream connection."""
 
-    def hear(self, entry: Entry | None) -> None:
+    def on_message(self, entry: Entry | None) -> None:
         """Handle a message for this watch, or None when the connection has closed."""
 
 
@@ -65,9 +65,9 @@ class StreamConnection:
         *,
         endpoint: str,
         clock: Clock,
-        pushed: Callable[[str, tuple[int, ...] | None], None],
-        led_from: Callable[[str], None],
-        members_at: Callable[[str, list[str]], None],
+        on_session_push: Callable[[str, tuple[int, ...] | None], None],
+        on_leader: Callable[[str], None],
+        on_members: Callable[[str, list[str]], None],
     ) -> None:
         """Wrap an open socket. The callbacks receive session notifications, the leader's address and the member list."""
         self.on_closed: Callable[[], None] = lambda: None
@@ -75,31 +75,31 @@ class StreamConnection:
         self._socket = socket
         self.endpoint: Final = endpoint
         self._clock = clock
-        self._pushed = pushed
-        self._led_from = led_from
-        self._members_at = members_at
+        self._on_session_push = on_session_push
+        self._on_leader = on_leader
+        self._on_members = on_members
         self._is_retired = False
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self._pack: Callable[[Entry], bytes] = msgspec.msgpack.Encoder().encode
         self._numbers = itertools.count(1)
-        self._asked: dict[int, Sent] = {}
-        self._outbox = Outbox(self._asked, self._refuse)
+        self._pending: dict[int, Sent] = {}
+        self._outbox = Outbox(self._pending, self._refuse_oversized)
         self._waiting = self._outbox.waiting
-        self._listeners: dict[int, weakref.ref[Listener] | None] = {}
+        self._listeners: dict[int, weakref.ref[WatchListener] | None] = {}
         """The watch listeners by watch number; None for a cancelled watch until the node confirms its end."""
-        self._said: list[bytes] = []
+        self._watch_messages: list[bytes] = []
         """The encoded watch control messages that are still unsent."""
-        self._tells_quiet = False
-        self._room: deque[asyncio.Future[None]] = deque()
+        self._has_watch_heartbeats = False
+        self._slot_waiters: deque[asyncio.Future[None]] = deque()
         self._window = 1
-        self._asked_max = 0
+        self._pending_max = 0
         """The number of pending calls at which an acquire must wait for a window slot; 0 once closed."""
         self._is_scheduled = False
-        self._woken: asyncio.Future[None] = self.loop.create_future()
+        self._writer_wakeup: asyncio.Future[None] = self.loop.create_future()
         """The future that wakes the writer task. An `asyncio.Event` would cost five calls and a system call a frame."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._heard_at = clock.now()
+        self._last_received_at = clock.now()
         self._tasks: list[asyncio.Task[None]] = []
 
     @classmethod
@@ -111,37 +111,37 @@ class StreamConnection:
         endpoint: str,
         headers: Mapping[str, str],
         clock: Clock,
-        pushed: Callable[[str, tuple[int, ...] | None], None],
-        led_from: Callable[[str], None],
-        members_at: Callable[[str, list[str]], None],
+        on_session_push: Callable[[str, tuple[int, ...] | None], None],
+        on_leader: Callable[[str], None],
+        on_members: Callable[[str, list[str]], None],
     ) -> StreamConnection:
         """Connect and read the node's hello message; raise an aiohttp error, `NoResponse` or `ValueError` on failure."""
         socket = await session.ws_connect(
             url,
             headers=headers,
-            max_msg_size=ANSWER_BYTES_MAX,
+            max_msg_size=RESPONSE_BYTES_MAX,
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
         )
         connection = cls(
             socket,
             endpoint=endpoint,
             clock=clock,
-            pushed=pushed,
-            led_from=led_from,
-            members_at=members_at,
+            on_session_push=on_session_push,
+            on_leader=on_leader,
+            on_members=on_members,
         )
         try:
             message = await socket.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
                 raise NoAnswer("the stream closed before the node's hello message")
-            connection._greeted(message.data)
+            connection._handle_hello(message.data)
         except BaseException:
             await socket.close()
             raise
         loop = asyncio.get_running_loop()
         connection._tasks = [
-            loop.create_task(connection._read(), name="holdfast: stream, reading"),
-            loop.create_task(connection._write(), name="holdfast: stream, writing"),
+            loop.create_task(connection._read_frames(), name="holdfast: stream, reading"),
+            loop.create_task(connection._write_frames(), name="holdfast: stream, writing"),
         ]
         return connection
 
@@ -151,11 +151,11 @@ class StreamConnection:
         Raises `NotSent` or `NoResponse`. Values that MessagePack cannot encode raise `ValueError`, `TypeError` or
         `OverflowError`.
         """
-        if len(self._asked) >= self._asked_max:
+        if len(self._pending) >= self._pending_max:
             give_up_at = self._clock.now() + seconds
-            await self._until_there_is_room(entry, seconds)
+            await self._wait_for_slot(entry, seconds)
             seconds = max(0.0, give_up_at - self._clock.now())
-        sent = self.send(entry, seconds, has_place=True)
+        sent = self.send(entry, seconds, has_slot=True)
         if sent is None:
             raise NotSent(f"the stream to {self.endpoint} was closed")
         try:
@@ -164,24 +164,24 @@ class StreamConnection:
             sent.forget()
             raise
         outcome = sent.outcome(result, request)
-        if isinstance(outcome, Unanswered):
+        if isinstance(outcome, FailedAttempt):
             raise outcome.error
         return outcome
 
-    def send(self, entry: Entry, seconds: float, *, has_place: bool = False) -> Sent | None:
+    def send(self, entry: Entry, seconds: float, *, has_slot: bool = False) -> Sent | None:
         """Queue a request without waiting; return None if the window is full or the connection is closed.
 
         `has_slot` means that the caller has already waited for a window slot.
         """
-        asked = self._asked
-        if len(asked) >= self._asked_max and (self.is_closed or not has_place):
+        pending = self._pending
+        if len(pending) >= self._pending_max and (self.is_closed or not has_slot):
             return None
-        asked_at = self._clock.now()
+        sent_at = self._clock.now()
         entry[1] = number = next(self._numbers)
         # Encode each request separately, so that an encoding error affects only its own caller.
         self._waiting[number] = self._pack(entry)
-        give_up_at = asked_at + seconds
-        sent = asked[number] = Sent(self, number, asked_at, give_up_at, self.loop.create_future())
+        give_up_at = sent_at + seconds
+        sent = pending[number] = Sent(self, number, sent_at, give_up_at, self.loop.create_future())
         kind = entry[0]
         if kind == ACQUIRE:
             if entry[5]:
@@ -192,49 +192,49 @@ class StreamConnection:
         if not self._is_scheduled:
             # The writer runs two loop iterations later, so that an acquire and a release from the next iteration share a frame.
             self._is_scheduled = True
-            self.loop.call_soon(self._wake)
+            self.loop.call_soon(self._wake_writer)
         if give_up_at < self._timer_at:
-            self._look_at(give_up_at)
+            self._set_timer(give_up_at)
         return sent
 
     def forget(self, sent: Sent) -> None:
         """Abandon a pending call and free its window slot."""
-        self._asked.pop(sent.number, None)
+        self._pending.pop(sent.number, None)
         self._outbox.withdraw(sent.number)
-        self._fewer_asked()
+        self._on_calls_finished()
 
-    def _fewer_asked(self) -> None:
+    def _on_calls_finished(self) -> None:
         if self._waiting:
-            self._wake()
-        if self._room:
-            self._make_room()
+            self._wake_writer()
+        if self._slot_waiters:
+            self._wake_slot_waiters()
         if self._is_retired:
             self.retire()
 
     def retire(self) -> None:
         """Close the connection as soon as all pending calls have their responses."""
         self._is_retired = True
-        if not self._asked:
-            self._lose("the client switched to another endpoint")
+        if not self._pending:
+            self._shut_down("the client switched to another endpoint")
 
     async def aclose(self) -> None:
         """Close the connection and wait for its tasks to finish."""
-        self._lose("the client was closed")
+        self._shut_down("the client was closed")
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     # -- watches
 
     @property
-    def may_watch(self) -> bool:
+    def can_watch(self) -> bool:
         """Whether the connection can carry another watch. Older nodes cannot, because they send no watch heartbeats."""
-        return self._tells_quiet and len(self._listeners) < stream_wire.WATCHES_MAX
+        return self._has_watch_heartbeats and len(self._listeners) < stream_wire.WATCHES_MAX
 
     @property
-    def is_watched(self) -> bool:
+    def has_watches(self) -> bool:
         """Whether the connection carries at least one watch."""
         return bool(self._listeners)
 
-    def listen(self, listener: Listener) -> int:
+    def add_watch(self, listener: WatchListener) -> int:
         """Register a watch listener and return its watch number; raise `NotSent` if the connection is closed.
 
         The reference is weak. If the listener is garbage-collected, its next message cancels the watch.
@@ -245,166 +245,168 @@ class StreamConnection:
         self._listeners[number] = weakref.ref(listener)
         return number
 
-    def listen_no_more(self, number: int) -> None:
+    def cancel_watch(self, number: int) -> None:
         """Cancel a watch and unregister its listener. Repeated calls do nothing."""
         if self._listeners.get(number) is not None:
             self._listeners[number] = None
-            self.say([stream_wire.UNWATCH, number])
+            self.send_watch_message([stream_wire.UNWATCH, number])
 
-    def say(self, entry: Entry) -> None:
+    def send_watch_message(self, entry: Entry) -> None:
         """Queue a watch control message, which bypasses the request window."""
-        self._said.append(self._pack(entry))
-        self._wake()
+        self._watch_messages.append(self._pack(entry))
+        self._wake_writer()
 
-    def waited_in_vain(self, since: float) -> None:
+    def close_if_silent_since(self, since: float) -> None:
         """Close the connection if the node has sent nothing since the given time."""
-        if self._heard_at < since:
-            self._lose("the node stopped responding")
+        if self._last_received_at < since:
+            self._shut_down("the node stopped responding")
 
-    def _hear_of_watch(self, entry: Entry) -> None:
+    def _dispatch_watch_message(self, entry: Entry) -> None:
         """Deliver a message to its watch listener. Responses to abandoned calls also end here, and are dropped."""
         kind, number = entry[:2]
-        known = self._listeners.get(number)
-        if known is not None and (listener := known()) is not None:
-            listener.hear(entry)
+        reference = self._listeners.get(number)
+        if reference is not None and (listener := reference()) is not None:
+            listener.on_message(entry)
         else:
-            self.listen_no_more(number)
+            self.cancel_watch(number)
         if kind in (stream_wire.UNWATCH, stream_wire.REFUSED):
             self._listeners.pop(number, None)
 
     # -- the window
 
-    async def _until_there_is_room(self, entry: Entry, seconds: float) -> None:
+    async def _wait_for_slot(self, entry: Entry, seconds: float) -> None:
         reserve = WINDOW_RESERVE if entry[0] == stream_wire.ACQUIRE else 0
         try:
             async with self._clock.timeout(seconds):
-                while len(self._asked) >= max(1, self._window - reserve) and not self.is_closed:
-                    room = self.loop.create_future()
-                    self._room.append(room)
+                while len(self._pending) >= max(1, self._window - reserve) and not self.is_closed:
+                    slot = self.loop.create_future()
+                    self._slot_waiters.append(slot)
                     try:
-                        await room
+                        await slot
                     finally:
-                        if room in self._room:
-                            self._room.remove(room)
+                        if slot in self._slot_waiters:
+                            self._slot_waiters.remove(slot)
         except TimeoutError as error:
             raise NotSent(
                 f"too many requests are pending at {self.endpoint}; reduce concurrency"
             ) from error
 
-    def _make_room(self) -> None:
+    def _wake_slot_waiters(self) -> None:
         """Wake all callers that wait for a window slot; each rechecks the limit for its kind of request."""
-        room, self._room = self._room, deque()
-        for each in room:
+        slot, self._slot_waiters = self._slot_waiters, deque()
+        for each in slot:
             if not each.done():
                 each.set_result(None)
 
     # -- sending
 
-    async def _write(self) -> None:
+    async def _write_frames(self) -> None:
         socket = self._socket
         try:
             while True:
-                await self._woken
-                self._woken = self.loop.create_future()
+                await self._writer_wakeup
+                self._writer_wakeup = self.loop.create_future()
                 self._is_scheduled = False
-                if self._said:
-                    said, self._said = self._said, []
-                    await socket.send_bytes(array_of(said))
+                if self._watch_messages:
+                    messages, self._watch_messages = self._watch_messages, []
+                    await socket.send_bytes(pack_array(messages))
                 while frame := self._outbox.next_frame():
                     await socket.send_bytes(frame)
         except (aiohttp.ClientError, OSError) as error:
-            self._lose(f"{type(error).__name__}: {error}")
+            self._shut_down(f"{type(error).__name__}: {error}")
         except asyncio.CancelledError:
-            self._lose(CANCELLED)
+            self._shut_down(CANCELLED_REASON)
             raise
 
-    def _wake(self) -> None:
-        if not self._woken.done():
-            self._woken.set_result(None)
+    def _wake_writer(self) -> None:
+        if not self._writer_wakeup.done():
+            self._writer_wakeup.set_result(None)
 
-    def _refuse(self, number: int, detail: str) -> None:
+    def _refuse_oversized(self, number: int, detail: str) -> None:
         """Fail an oversized request locally with `too_large`, as the node would over HTTP."""
-        asked = self._asked.pop(number, None)
-        if asked is not None and not asked.future.done():
+        pending = self._pending.pop(number, None)
+        if pending is not None and not pending.future.done():
             code = wire.Code.TOO_LARGE
             problem = {"code": code.value, "status": wire.HTTP_STATUS[code], "detail": detail}
-            asked.future.set_result([stream_wire.REFUSED, 0, problem["status"], problem])
-        self.loop.call_soon(self._fewer_asked)
+            pending.future.set_result([stream_wire.REFUSED, 0, problem["status"], problem])
+        self.loop.call_soon(self._on_calls_finished)
 
     # -- receiving
 
-    async def _read(self) -> None:
+    async def _read_frames(self) -> None:
         socket = self._socket
         try:
             while True:
                 message = await socket.receive()
                 if message.type is not aiohttp.WSMsgType.BINARY:
-                    self._lose("the node closed the connection")
+                    self._shut_down("the node closed the connection")
                     return
-                self._take(message.data)
+                self._handle_frame(message.data)
                 if self.is_closed:
                     return
                 # Let the woken callers run before reading the next frame, which may already be buffered.
                 await asyncio.sleep(0)
         except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
-            self._lose(f"{type(error).__name__}: {error}")
+            self._shut_down(f"{type(error).__name__}: {error}")
         except asyncio.CancelledError:
-            self._lose(CANCELLED)
+            self._shut_down(CANCELLED_REASON)
             raise
         finally:
             await socket.close()
 
-    def _greeted(self, data: bytes) -> None:
+    def _handle_hello(self, data: bytes) -> None:
         try:
             entries = msgpack.unpackb(data)
-            kind, _, told = entries[0]
-            version = told["version"]
-            self._window = int(told["window"])
-            self._asked_max = max(1, self._window - WINDOW_RESERVE)
-            self._outbox.operations_max = int(told["frame_operations_max"])
-            self._outbox.bytes_max = int(told["frame_bytes_max"])
-            self._tells_quiet = "heartbeat_ms" in told
+            kind, _, hello = entries[0]
+            version = hello["version"]
+            self._window = int(hello["window"])
+            self._pending_max = max(1, self._window - WINDOW_RESERVE)
+            self._outbox.operations_max = int(hello["frame_operations_max"])
+            self._outbox.bytes_max = int(hello["frame_bytes_max"])
+            self._has_watch_heartbeats = "heartbeat_ms" in hello
         except (LookupError, TypeError, msgpack.UnpackException) as error:
             raise ValueError("the node's first message is not a valid stream hello") from error
         if kind != stream_wire.HELLO or version != stream_wire.STREAM_VERSION:
             raise ValueError(f"the node uses the unsupported stream protocol version {version!r}")
         for entry in entries[1:]:
-            self._take_unasked(entry)
+            self._handle_push(entry)
 
-    def _take(self, data: bytes) -> None:
-        self._heard_at = self._clock.now()
-        asked = self._asked
+    def _handle_frame(self, data: bytes) -> None:
+        self._last_received_at = self._clock.now()
+        pending = self._pending
         for entry in msgpack.unpackb(data):
-            sent = asked.pop(entry[1], None)
+            sent = pending.pop(entry[1], None)
             if sent is None:
-                self._take_unasked(entry)
+                self._handle_push(entry)
             elif not sent.future.done():
                 sent.future.set_result(entry)
-        self._fewer_asked()
+        self._on_calls_finished()
 
-    def _take_unasked(self, entry: Entry) -> None:
+    def _handle_push(self, entry: Entry) -> None:
         """Handle a pushed notification or watch message, ignoring kinds that only newer clients know."""
         if entry[1] != 0:
-            self._hear_of_watch(entry)
+            self._dispatch_watch_message(entry)
         elif entry[0] == stream_wire.ENDED:
-            self._pushed(str(entry[2]), None)
+            self._on_session_push(str(entry[2]), None)
         elif entry[0] == stream_wire.FORCED:
-            self._pushed(str(entry[2]), tuple(map(int, entry[3])))
+            self._on_session_push(str(entry[2]), tuple(map(int, entry[3])))
         elif entry[0] == stream_wire.LEADER:
-            self._led_from(str(entry[3]))
+            self._on_leader(str(entry[3]))
         elif entry[0] == stream_wire.MEMBERS:
-            self._members_at(self.endpoint, list(map(str, entry[2])))
+            self._on_members(self.endpoint, list(map(str, entry[2])))
 
     # -- deadlines and the end
 
-    def _look_at(self, instant: float) -> None:
+    def _set_timer(self, instant: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = instant
         # The loop's own clock bounds one attempt well enough, as in `BootClock.timeout`.
-        self._timer = self.loop.call_later(max(0.0, instant - self._clock.now()), self._expire)
+        self._timer = self.loop.call_later(
+            max(0.0, instant - self._clock.now()), self._expire_overdue_calls
+        )
 
-    def _expire(self) -> None:
+    def _expire_overdue_calls(self) -> None:
         """Time out the overdue calls, and close the connection if the node has been silent since one was sent.
 
         A waiting acquire is no evidence of a dead node.
@@ -412,40 +414,40 @@ class StreamConnection:
         self._timer, self._timer_at = None, math.inf
         now = self._clock.now()
         is_silent = False
-        overdue = [n for n, each in self._asked.items() if each.give_up_at <= now]
+        overdue = [n for n, each in self._pending.items() if each.give_up_at <= now]
         for number in overdue:
-            each = self._asked.pop(number)
+            each = self._pending.pop(number)
             is_unsent = self._outbox.withdraw(number)
             if each.future.done():
                 continue
-            is_silent |= self._heard_at < each.sent_at and not each.is_wait
+            is_silent |= self._last_received_at < each.sent_at and not each.is_wait
             seconds = each.give_up_at - each.sent_at
             text = f"{self.endpoint} did not respond within {seconds:.3g} s"
-            each.future.set_result(NotSent(text) if is_unsent else Silence(text))
+            each.future.set_result(NotSent(text) if is_unsent else ResponseTimeout(text))
         if is_silent:
-            self._lose("the node stopped responding")
+            self._shut_down("the node stopped responding")
             return
-        left = [each.give_up_at for each in self._asked.values() if not each.future.done()]
+        left = [each.give_up_at for each in self._pending.values() if not each.future.done()]
         if left:
-            self._look_at(min(left))
+            self._set_timer(min(left))
 
-    def _lose(self, why: str) -> None:
+    def _shut_down(self, reason: str) -> None:
         """Mark the connection as closed, and fail all pending calls and watches."""
         if self.is_closed:
             return
         self.is_closed = True
-        self._asked_max = 0
+        self._pending_max = 0
         if self._timer is not None:
             self._timer.cancel()
-        text = f"the stream to {self.endpoint} ended: {why}"
-        for number, each in self._asked.items():
+        text = f"the stream to {self.endpoint} ended: {reason}"
+        for number, each in self._pending.items():
             if not each.future.done():
                 is_unsent = self._outbox.withdraw(number)
                 each.future.set_result(NotSent(text) if is_unsent else NoAnswer(text))
-        for known in self._listeners.values():
-            if known is not None and (listener := known()) is not None:
-                listener.hear(None)
-        self._make_room()
+        for reference in self._listeners.values():
+            if reference is not None and (listener := reference()) is not None:
+                listener.on_message(None)
+        self._wake_slot_waiters()
         for task in self._tasks:
             if task is not asyncio.current_task():
                 task.cancel()

@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.requester import refusal
+from holdfast.connection.requester import error_from_response
 from holdfast.connection.stream_frames import answer_of
 from holdfast.protocol import stream_wire
 from holdfast.results.records import record_of
@@ -31,19 +31,21 @@ class StreamFeed:
         self._connection = connection
         self._clock = clock
         self._endpoint = endpoint
-        self._number = connection.listen(self)
+        self._number = connection.add_watch(self)
         self._events: list[dict[str, Any]] = []
-        self._told = 0
-        self._taken = 0  # events read since the last credit
-        self._end: Exception | None = None
-        self._heard = asyncio.Event()
+        self._received_revision = 0
+        self._consumed = 0  # events read since the last credit
+        self._error: Exception | None = None
+        self._message_arrived = asyncio.Event()
 
     async def begin(self, prefix: str, after: int | None, seconds: float) -> None:
         """Start the watch and wait until the node reports its starting revision."""
         window = stream_wire.EVENTS_WINDOW_MAX
         try:
-            self._connection.say([stream_wire.WATCH, self._number, prefix, after, window])
-            await self._next(seconds)
+            self._connection.send_watch_message(
+                [stream_wire.WATCH, self._number, prefix, after, window]
+            )
+            await self._wait_for_message(seconds)
         except BaseException:
             self.close()
             raise
@@ -51,14 +53,14 @@ class StreamFeed:
     async def read(self, seconds: float) -> list[Record]:
         # Grant credit half a window at a time: the node never runs out while the reader waits, and few messages are needed.
         """Return the next batch of events, and grant the node credit for those already consumed."""
-        if self._taken >= stream_wire.EVENTS_WINDOW_MAX // 2:
-            self._connection.say([stream_wire.EVENTS, self._number, self._taken])
-            self._taken = 0
-        if self.revision == self._told:
-            await self._next(seconds)
+        if self._consumed >= stream_wire.EVENTS_WINDOW_MAX // 2:
+            self._connection.send_watch_message([stream_wire.EVENTS, self._number, self._consumed])
+            self._consumed = 0
+        if self.revision == self._received_revision:
+            await self._wait_for_message(seconds)
         events, self._events = self._events, []
-        self.revision = self._told
-        self._taken += len(events)
+        self.revision = self._received_revision
+        self._consumed += len(events)
         try:
             return [record_of(each) for each in events]
         except (ValueError, LookupError, TypeError) as error:
@@ -66,34 +68,34 @@ class StreamFeed:
 
     def close(self) -> None:
         """Cancel the watch on the node, leaving the connection open."""
-        self._connection.listen_no_more(self._number)
+        self._connection.cancel_watch(self._number)
 
-    def hear(self, entry: Entry | None) -> None:
+    def on_message(self, entry: Entry | None) -> None:
         """Handle a message for this watch, or None when the connection has closed."""
         if entry is None:
-            self._end = NoAnswer(f"the stream to {self._endpoint} ended")
+            self._error = NoAnswer(f"the stream to {self._endpoint} ended")
         elif entry[0] == stream_wire.WATCH:
-            self.revision = self._told = int(entry[2])
+            self.revision = self._received_revision = int(entry[2])
         elif entry[0] == stream_wire.EVENTS:
             self._events += entry[2]
-            self._told = int(entry[3])
+            self._received_revision = int(entry[3])
         elif entry[0] == stream_wire.REFUSED:
-            answer = answer_of(entry, None, self._clock.now(), self._endpoint)
-            self._end = refusal(answer)
-        self._heard.set()
+            response = answer_of(entry, None, self._clock.now(), self._endpoint)
+            self._error = error_from_response(response)
+        self._message_arrived.set()
 
-    async def _next(self, seconds: float) -> None:
+    async def _wait_for_message(self, seconds: float) -> None:
         """Wait for the next watch message; raise `NoResponse` or `Refused` if the feed has ended."""
         since = self._clock.now()
-        self._heard.clear()
+        self._message_arrived.clear()
         try:
             async with self._clock.timeout(seconds):
-                while self._end is None and not self._heard.is_set():
-                    await self._heard.wait()
+                while self._error is None and not self._message_arrived.is_set():
+                    await self._message_arrived.wait()
         except TimeoutError as error:
-            self._connection.waited_in_vain(since)
+            self._connection.close_if_silent_since(since)
             raise NoAnswer(
                 f"{self._endpoint} sent no event or heartbeat for {seconds:.3g} s"
             ) from error
-        if self._end is not None:
-            raise self._end
+        if self._error is not None:
+            raise self._error

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 Entry = list[Any]
 
-_TERMS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
-TERMS_DEFAULTS: Final = attrgetter(*_TERMS)(bodies.AcquireBody())
+_LOCK_OPTION_FIELDS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
+LOCK_OPTION_DEFAULTS: Final = attrgetter(*_LOCK_OPTION_FIELDS)(bodies.AcquireBody())
 
 _ACQUIRE_FIELDS: Final = ("session", "request_id", "key", "wait_ms", "settled", "owner", "context")
 
@@ -61,7 +61,7 @@ def entry_of(request: Request) -> Entry | None:
             unsent["key"] = unsent.pop("keys")
     entry = [kind, 0, *[unsent.pop(name, None) for name in positional]]
     if kind == stream_wire.ACQUIRE and unsent:
-        entry += map(unsent.pop, _TERMS, TERMS_DEFAULTS)
+        entry += map(unsent.pop, _LOCK_OPTION_FIELDS, LOCK_OPTION_DEFAULTS)
     if optional in unsent:
         entry.append(unsent.pop(optional))
     return None if unsent else entry
@@ -74,39 +74,39 @@ def answer_of(entry: Entry, request: Request | None, sent_at: float, endpoint: s
     """
     if entry[0] == stream_wire.REFUSED:
         return response_from_http(int(entry[2]), dict(entry[3]), sent_at, endpoint)
-    return Answer(_ANSWERS[entry[0]](entry, request), sent_at, endpoint)
+    return Answer(_RESPONSE_DECODERS[entry[0]](entry, request), sent_at, endpoint)
 
 
-def _granted(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any]:
+def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any]:
     _, _, token, remaining_ms, fence, horizon, previous, *rest = entry
     keys = list(request.keys or ()) if request.key is None else [request.key]
     checkpoints = rest[0] if rest and rest[0] else [None] * len(keys)
-    answer = {
+    response = {
         "token": token,
         "fence": dict(zip(keys, fence, strict=True)) if isinstance(fence, list) else fence,
         "keys": keys,
         "mode": request.mode,
         "session": request.session,
         "remaining_ms": remaining_ms,
-        "previous": _by_key(keys, [_previous(each) for each in previous]),
+        "previous": _by_key(keys, [_decode_previous_hold(each) for each in previous]),
         "previous_horizon": horizon,
-        "checkpoint": _by_key(keys, [_checkpoint(each) for each in checkpoints]),
+        "checkpoint": _by_key(keys, [_decode_checkpoint(each) for each in checkpoints]),
     }
     if request.limit is not None:
-        answer["limit"] = request.limit
+        response["limit"] = request.limit
     if len(rest) > 1:
-        answer["recovering"] = rest[1]
-    return answer
+        response["recovering"] = rest[1]
+    return response
 
 
 def _by_key(keys: list[str], values: list[Any]) -> Any:
     return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
 
 
-def _previous(told: list[Any] | None) -> dict[str, Any] | None:
-    if told is None:
+def _decode_previous_hold(fields: list[Any] | None) -> dict[str, Any] | None:
+    if fields is None:
         return None
-    token, ended, *more = told
+    token, ended, *more = fields
     previous = {"token": token, "ended": ended}
     if more:
         floor, resolved, *rest = more
@@ -119,12 +119,12 @@ def _previous(told: list[Any] | None) -> dict[str, Any] | None:
     return previous
 
 
-def _checkpoint(told: list[Any] | None) -> dict[str, Any] | None:
-    return None if told is None else {"token": told[0], "value": told[1]}
+def _decode_checkpoint(fields: list[Any] | None) -> dict[str, Any] | None:
+    return None if fields is None else {"token": fields[0], "value": fields[1]}
 
 
-_ANSWERS: Final[dict[int, Callable[[Entry, Any], Mapping[str, Any]]]] = {
-    stream_wire.ACQUIRE: _granted,
+_RESPONSE_DECODERS: Final[dict[int, Callable[[Entry, Any], Mapping[str, Any]]]] = {
+    stream_wire.ACQUIRE: _decode_grant,
     stream_wire.RELEASE: lambda entry, _: {"released": True},
     stream_wire.CANCEL: lambda entry, _: {"released": entry[2]},
     stream_wire.COMPLETE: lambda entry, _: {"completed": True, "remaining_ms": entry[2]},

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
-from holdfast.connection.attempts import Feed, NoAnswer, NotSent
+from holdfast.connection.attempts import EventFeed, NoAnswer, NotSent
 from holdfast.connection.connect_errors import UNREACHED, not_sent
 from holdfast.connection.http import CONNECT_SECONDS_MAX
-from holdfast.connection.leader_endpoint import Moves
+from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.stream_connection import StreamConnection
 from holdfast.connection.stream_feed import StreamFeed
 from holdfast.connection.stream_frames import entry_of
@@ -26,17 +26,18 @@ from holdfast.protocol import stream_wire
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from holdfast.connection.attempts import Answer, Stream
-    from holdfast.connection.http import Endpoints, HttpTransport
+    from holdfast.connection.attempts import Answer, ByteStream
+    from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.http import HttpTransport
     from holdfast.connection.stream_frames import Entry
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
 
 log: logging.Logger = logging.getLogger("holdfast")
 
-TRY_AGAIN_SECONDS: Final = 60.0
+RETRY_AFTER_REFUSAL_SECONDS: Final = 60.0
 """How long to use plain HTTP after a node or proxy refused the WebSocket upgrade."""
-TRY_AGAIN_SOON_SECONDS: Final = 5.0
+RETRY_AFTER_FAILURE_SECONDS: Final = 5.0
 """How long to use plain HTTP after a transient failure to open a stream."""
 
 
@@ -50,12 +51,12 @@ class StreamTransport:
         """The open stream connections by endpoint. The fast path (`Requester.send`) uses them directly."""
         self._retired: set[StreamConnection] = set()
         """The connections that take no new requests and close after their last response."""
-        self._ending: set[asyncio.Task[None]] = set()
+        self._closing: set[asyncio.Task[None]] = set()
         self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
         self._refused_until: dict[str, float] = {}
-        self._told: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
+        self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
-        self._moves = Moves(clock, self._can_stream, self._leave)
+        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._retire_endpoint)
 
     def attempt(
         self, endpoint: str, request: Request, *, seconds: float
@@ -69,60 +70,62 @@ class StreamTransport:
             return self._plain.attempt(endpoint, request, seconds=seconds)
         connection = self.connections.get(endpoint)
         if connection is None:
-            return self._attempt_anew(endpoint, request, entry, seconds)
+            return self._connect_and_attempt(endpoint, request, entry, seconds)
         return connection.ask(entry, request, seconds)
 
-    async def _attempt_anew(
+    async def _connect_and_attempt(
         self, endpoint: str, request: Request, entry: Entry, seconds: float
     ) -> Answer:
         """Open a stream to the endpoint and send one request, falling back to HTTP."""
         give_up_at = self._clock.now() + seconds
-        connection = await self._connection(endpoint, seconds)
+        connection = await self._open_connection(endpoint, seconds)
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
             return await self._plain.attempt(endpoint, request, seconds=seconds)
         return await connection.ask(entry, request, seconds)
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log over HTTP."""
         return await self._plain.open_export(endpoint, after, seconds=seconds)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> Feed:
+    ) -> EventFeed:
         """Open an event feed on the stream, falling back to server-sent events."""
-        connection = self.connections.get(endpoint) or await self._connection(endpoint, seconds)
-        if connection is None or not connection.may_watch:
+        connection = self.connections.get(endpoint) or await self._open_connection(
+            endpoint, seconds
+        )
+        if connection is None or not connection.can_watch:
             return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
         feed = StreamFeed(connection, self._clock, endpoint)
         await feed.begin(prefix, after, seconds)
         return feed
 
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
+    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
         """Register a callback for pushed notifications about a session."""
-        self._told[session] = told
+        self._push_callbacks[session] = callback
 
     def tell_no_more(self, session: str) -> None:
         """Remove the push callback of a session."""
-        self._told.pop(session, None)
+        self._push_callbacks.pop(session, None)
 
     def steer(self, endpoints: Endpoints) -> None:
         """Start redirecting `endpoints` to the leader that the nodes report."""
-        self._moves.steer(endpoints)
+        self._leader_tracker.steer(endpoints)
 
     async def aclose(self) -> None:
         """Close all streams and HTTP connections."""
         self._is_closed = True
-        await self._moves.aclose()
+        await self._leader_tracker.aclose()
         opening = list(self._opening.values())
         for task in opening:
             task.cancel()
         await asyncio.gather(*opening, return_exceptions=True)
         connections = [*self.connections.values(), *self._retired]
-        await asyncio.gather(*(each.aclose() for each in connections), *self._ending)
+        await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
         await self._plain.aclose()
 
-    async def _connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
+    async def _open_connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
         """Open one stream for all concurrent callers; return None if the endpoint offers none, or raise `NotSent`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
@@ -134,7 +137,7 @@ class StreamTransport:
                 self._connect(endpoint), name="holdfast: stream"
             )
             self._opening[endpoint] = opening
-            opening.add_done_callback(lambda task: self._opened(endpoint, task))
+            opening.add_done_callback(lambda task: self._on_opened(endpoint, task))
         # A caller's cancellation or timeout must not cancel the shared connection attempt.
         await asyncio.wait({opening}, timeout=seconds)
         if not opening.done():
@@ -144,7 +147,7 @@ class StreamTransport:
         connection = opening.result()
         return None if isinstance(connection, float) else connection
 
-    def _opened(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
+    def _on_opened(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
         self._opening.pop(endpoint, None)
         if task.cancelled() or task.exception() is not None:
             return  # the waiting callers get the error from the task
@@ -153,34 +156,34 @@ class StreamTransport:
             self._refused_until[endpoint] = self._clock.now() + connection
         elif not connection.is_closed:
             self.connections[endpoint] = connection
-            connection.on_closed = lambda: self._closed(endpoint, connection)
+            connection.on_closed = lambda: self._on_closed(endpoint, connection)
 
-    async def _can_stream(self, endpoint: str) -> bool:
+    async def _ensure_stream(self, endpoint: str) -> bool:
         """Open a stream to the endpoint if necessary and return whether one is open; may raise `NotSent`."""
         if endpoint not in self.connections:
-            await self._connection(endpoint, CONNECT_SECONDS_MAX)
+            await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
         return endpoint in self.connections
 
-    def _leave(self, endpoint: str) -> None:
+    def _retire_endpoint(self, endpoint: str) -> None:
         """Retire the connection to the previous endpoint, unless it still carries watches."""
         connection = self.connections.get(endpoint)
-        if connection is not None and connection.is_watched:
+        if connection is not None and connection.has_watches:
             return
         if connection is not None:
             del self.connections[endpoint]
             self._retired.add(connection)
             connection.retire()
-        for told in list(self._told.values()):
-            told(())
+        for callback in list(self._push_callbacks.values()):
+            callback(())
 
-    def _closed(self, endpoint: str, connection: StreamConnection) -> None:
+    def _on_closed(self, endpoint: str, connection: StreamConnection) -> None:
         self._retired.discard(connection)
         if self.connections.get(endpoint) is connection:
             del self.connections[endpoint]
         if not self._is_closed:
-            ending = asyncio.get_running_loop().create_task(connection.aclose())
-            self._ending.add(ending)
-            ending.add_done_callback(self._ending.discard)
+            closing = asyncio.get_running_loop().create_task(connection.aclose())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
 
     async def _connect(self, endpoint: str) -> StreamConnection | float:
         """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
@@ -192,24 +195,24 @@ class StreamTransport:
                     endpoint=endpoint,
                     headers=self._plain.headers,
                     clock=self._clock,
-                    pushed=self._pushed,
-                    led_from=self._moves.heard,
-                    members_at=self._moves.learn,
+                    on_session_push=self._dispatch_push,
+                    on_leader=self._leader_tracker.set_leader,
+                    on_members=self._leader_tracker.update_members,
                 )
         except UNREACHED as error:
             raise not_sent(endpoint, error) from error
         except TimeoutError:
             # Either the host is down or a proxy swallowed the upgrade. An HTTP request distinguishes the two.
             log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
-            return TRY_AGAIN_SECONDS
+            return RETRY_AFTER_REFUSAL_SECONDS
         except (aiohttp.ClientError, OSError, ValueError, NoAnswer) as error:
             log.info("cannot open a stream to %s (%s); falling back to plain HTTP", endpoint, error)
             is_refused = isinstance(error, ValueError) or (
                 isinstance(error, aiohttp.WSServerHandshakeError) and error.status < 500
             )
-            return TRY_AGAIN_SECONDS if is_refused else TRY_AGAIN_SOON_SECONDS
+            return RETRY_AFTER_REFUSAL_SECONDS if is_refused else RETRY_AFTER_FAILURE_SECONDS
 
-    def _pushed(self, session: str, tokens: tuple[int, ...] | None) -> None:
-        told = self._told.get(session)
-        if told is not None:
-            told(tokens)
+    def _dispatch_push(self, session: str, tokens: tuple[int, ...] | None) -> None:
+        callback = self._push_callbacks.get(session)
+        if callback is not None:
+            callback(tokens)

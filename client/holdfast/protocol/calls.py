@@ -59,7 +59,7 @@ class Call:
     status: int = 200
 
 
-def _of_body(
+def _from_body_only(
     operation: Callable[[Any], Operation],
 ) -> Callable[[Any, Callable[[], str], Limits], Operation]:
     """Adapt an operation builder that takes only the request body to the signature of `Call.operation`."""
@@ -80,50 +80,50 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
         ),
         Call(
             RenewBody,
-            _of_body(operations.renew_session),
+            _from_body_only(operations.renew_session),
             Renewed,
             lambda outcome: views.RenewedView(outcome.remaining_ms, list(outcome.forced)),
         ),
         Call(
             CloseBody,
-            _of_body(operations.close_session),
+            _from_body_only(operations.close_session),
             Closed,
             lambda outcome: views.SessionClosedView(list(outcome.released)),
         ),
         Call(bodies.AcquireBody, operations.acquire, Granted, views.grant_view),
         Call(
             bodies.ReleaseBody,
-            _of_body(operations.release),
+            _from_body_only(operations.release),
             Released,
             lambda _: views.ReleasedView(released=True),
         ),
         Call(
             bodies.CompleteBody,
-            _of_body(operations.complete),
+            _from_body_only(operations.complete),
             Completed,
             lambda outcome: views.CompletedView(True, outcome.remaining_ms),
         ),
         Call(
             bodies.CheckpointBody,
-            _of_body(operations.checkpoint),
+            _from_body_only(operations.checkpoint),
             Checkpointed,
             lambda _: views.CheckpointWritten(written=True),
         ),
         Call(
             bodies.CancelBody,
-            _of_body(operations.cancel),
+            _from_body_only(operations.cancel),
             Cancelled,
             lambda outcome: views.CancelledView(outcome.released),
         ),
         Call(
             bodies.ForceReleaseBody,
-            _of_body(operations.force_release),
+            _from_body_only(operations.force_release),
             ForceReleased,
             lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
         ),
         Call(
             bodies.ResolveBody,
-            _of_body(operations.resolve),
+            _from_body_only(operations.resolve),
             Resolved,
             lambda outcome: views.ResolvedView(outcome.resolved),
         ),

@@ -18,47 +18,47 @@ from __future__ import annotations
 import contextvars
 from typing import Final
 
-REMEMBERED_MAX: Final = 128
+RECORDS_PER_CONTEXT_MAX: Final = 128
 """The maximum number of acquire records in one context. On overflow, the older half is dropped."""
 
 
-class Asked:
+class AcquireRecord:
     """A record of one `acquire_lock` call, linked to the earlier ones. `token` is None unless the lock was granted."""
 
-    __slots__ = ("_before", "_count", "client", "key", "token")
+    __slots__ = ("_count", "_previous", "client", "key", "token")
 
-    def __init__(self, client: int, key: str, before: Asked | None) -> None:
+    def __init__(self, client: int, key: str, previous: AcquireRecord | None) -> None:
         self.client: int = client
         self.key: str = key
         self.token: int | None = None
-        self._before = before
-        self._count: int = 1 if before is None else before._count + 1
-        if self._count > REMEMBERED_MAX:
-            self._cut()
+        self._previous = previous
+        self._count: int = 1 if previous is None else previous._count + 1
+        if self._count > RECORDS_PER_CONTEXT_MAX:
+            self._drop_oldest()
 
-    def _cut(self) -> None:
-        each: Asked = self
-        self._count = REMEMBERED_MAX // 2
+    def _drop_oldest(self) -> None:
+        each: AcquireRecord = self
+        self._count = RECORDS_PER_CONTEXT_MAX // 2
         for _ in range(self._count - 1):
-            each = each._before or each
-        each._before = None
+            each = each._previous or each
+        each._previous = None
 
 
-_latest: Final[contextvars.ContextVar[Asked | None]] = contextvars.ContextVar(
+_latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
     "holdfast asked", default=None
 )
 
 
-def ask(client: int, key: str) -> Asked:
+def ask(client: int, key: str) -> AcquireRecord:
     """Record in the current context that the caller requests `key`."""
-    asked = Asked(client, key, _latest.get())
-    _latest.set(asked)
-    return asked
+    record = AcquireRecord(client, key, _latest.get())
+    _latest.set(record)
+    return record
 
 
-def asked_for(client: int, key: str) -> Asked | None:
+def find_acquire_record(client: int, key: str) -> AcquireRecord | None:
     """Return the latest acquire record for `key` in the current or an inherited context, or None."""
     each = _latest.get()
     while each is not None and not (each.key == key and each.client == client):
-        each = each._before
+        each = each._previous
     return each

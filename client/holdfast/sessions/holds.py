@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.errors import NotAcquired
 from holdfast.grant import Grant
 from holdfast.results.locks import Holder
-from holdfast.sessions.caller_requests import asked_for
+from holdfast.sessions.caller_requests import find_acquire_record
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -28,7 +28,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 LOST_REMEMBERED_MAX: Final = 100
 """The maximum number of loss reasons kept for later `release_lock` calls."""
 
-NAMED_MAX: Final = 3
+LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
 
 NOT_HELD: Final = "this client does not hold it: it was released already, or never acquired"
@@ -36,12 +36,12 @@ NOT_OF_A_CHILD: Final = (
     "this process does not hold the lock; a forked child has none of its parent's locks"
 )
 
-_numbers: Final = itertools.count(1)
+_client_ids: Final = itertools.count(1)
 
 
-_ended: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Holds, set[object]]]] = (
-    weakref.WeakKeyDictionary()
-)
+_finished_holders: Final[
+    weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Holds, set[object]]]
+] = weakref.WeakKeyDictionary()
 """The tasks and threads that finished during the current iteration of each event loop."""
 
 
@@ -49,13 +49,13 @@ class Holds:
     """The locks that one client holds, indexed by key."""
 
     def __init__(self) -> None:
-        self.client: Final = next(_numbers)
+        self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
         # Several tasks can have shared holds of one key: by key, then by token.
         self._by_key: dict[str, dict[int, Grant]] = {}
         self.counts: Final[dict[object, int]] = {}
         """The number of holds of each task or thread that has any."""
-        self._plain: set[int] = set()  # tokens of grants from `acquire_lock`
+        self._manual_tokens: set[int] = set()  # tokens of grants from `acquire_lock`
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
 
@@ -73,9 +73,9 @@ class Holds:
             else:
                 by_key[key] = {token: grant}
 
-    def mark_plain(self, grant: Grant) -> None:
+    def mark_manual(self, grant: Grant) -> None:
         """Mark a grant as acquired by `acquire_lock`, so that it can be released by key."""
-        self._plain.add(grant.token)
+        self._manual_tokens.add(grant.token)
         if self._lost:
             self._lost.pop(grant.key, None)
         holder = grant._holder
@@ -87,7 +87,9 @@ class Holds:
     def plain_grants(self) -> list[Grant]:
         """Return the valid grants that were acquired by `acquire_lock`."""
         held = [grant for on_key in self._by_key.values() for grant in on_key.values()]
-        return [each for each in held if each.token in self._plain and each.remaining() > 0.0]
+        return [
+            each for each in held if each.token in self._manual_tokens and each.remaining() > 0.0
+        ]
 
     def at_work(self, closing: threading.Thread) -> list[Grant]:
         """Return the grants of all running threads except `closing`."""
@@ -100,12 +102,14 @@ class Holds:
         """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
         for on_key in self._by_key.values():
             for grant in on_key.values():
-                if grant._outcome is None and (include_plain or grant.token not in self._plain):
+                if grant._outcome is None and (
+                    include_plain or grant.token not in self._manual_tokens
+                ):
                     grant.mark_failed()
 
-    def are_plain(self, tokens: Collection[int]) -> bool:
+    def are_manual(self, tokens: Collection[int]) -> bool:
         """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""
-        return self._plain.issuperset(tokens)
+        return self._manual_tokens.issuperset(tokens)
 
     def report_forgotten(self, holder: object) -> None:
         """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
@@ -113,10 +117,10 @@ class Holds:
         Holders that finish in the same loop iteration share one warning, across all clients.
         """
         loop = asyncio.get_running_loop()
-        ended = _ended.get(loop)
+        ended = _finished_holders.get(loop)
         if ended is None:
-            ended = _ended[loop] = {}
-            loop.call_soon(_report_ended, loop)
+            ended = _finished_holders[loop] = {}
+            loop.call_soon(_warn_of_unreleased_locks, loop)
         ended.setdefault(self, set()).add(holder)
 
     def plain(self, key: str, holder: object) -> Grant | None:
@@ -128,23 +132,25 @@ class Holds:
         if found is None:
             return None
         for grant in list(found.values()):
-            if grant._holder is holder and grant.token in self._plain:
+            if grant._holder is holder and grant.token in self._manual_tokens:
                 return grant
-        asked = asked_for(self.client, key)
-        if asked is None:
+        record = find_acquire_record(self.client, key)
+        if record is None:
             return None
-        return next((each for each in self._plain_on(key) if each.token == asked.token), None)
+        return next(
+            (each for each in self._manual_grants_on(key) if each.token == record.token), None
+        )
 
     def to_release(self, key: str | Grant, holder: object) -> Grant | str:
         """Return the grant that the caller's `release_lock(key)` should release, or the reason why there is none."""
         if not isinstance(key, Grant):
             own = self.plain(key, holder)
-            return self._of_others(key) if own is None else own
-        return key if self._has(key) else key.lost_reason or NOT_HELD
+            return self._find_other_callers_grant(key) if own is None else own
+        return key if self._is_registered(key) else key.lost_reason or NOT_HELD
 
-    def _of_others(self, key: str) -> Grant | str:
-        held = self._plain_on(key)
-        if len(held) == 1 and asked_for(self.client, key) is None:
+    def _find_other_callers_grant(self, key: str) -> Grant | str:
+        held = self._manual_grants_on(key)
+        if len(held) == 1 and find_acquire_record(self.client, key) is None:
             return held[0]
         if held:
             return (
@@ -159,50 +165,50 @@ class Holds:
         lost = self._lost.pop(key, None)
         return NOT_HELD if lost is None else f"it was lost: {lost}"
 
-    def _has(self, grant: Grant) -> bool:
+    def _is_registered(self, grant: Grant) -> bool:
         return self._by_key.get(grant.key, {}).get(grant.token) is grant
 
-    def _plain_on(self, key: str) -> list[Grant]:
+    def _manual_grants_on(self, key: str) -> list[Grant]:
         found = self._by_key.get(key)
         if found is None:
             return []
-        return [each for each in list(found.values()) if each.token in self._plain]
+        return [each for each in list(found.values()) if each.token in self._manual_tokens]
 
     def forget(self, grant: Grant) -> bool:
         """Unregister a grant and return whether it was registered."""
         token, by_key = grant.token, self._by_key
-        if token in self._plain:
-            self._plain.discard(token)
+        if token in self._manual_tokens:
+            self._manual_tokens.discard(token)
             if grant._lost is not None:
                 self._remember_loss(grant.key, grant._lost[1])
-        is_here = False
+        was_registered = False
         for key in grant.keys:
             on_key = by_key.get(key)
             if on_key is not None and token in on_key:
-                is_here = True
+                was_registered = True
                 if len(on_key) == 1:
                     del by_key[key]
                 else:
                     del on_key[token]
-        if is_here:
+        if was_registered:
             holder, counts = grant._holder, self.counts
             left = counts.pop(holder) - 1
             if left:
                 counts[holder] = left
-        return is_here
+        return was_registered
 
     def _remember_loss(self, key: str, reason: str) -> None:
         while len(self._lost) >= LOST_REMEMBERED_MAX:
             del self._lost[next(iter(self._lost))]
         self._lost[key] = reason
 
-    def re_entered(
+    def try_reenter(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> Grant | None:
         """Re-enter and return the holder's valid grant that covers these keys in the same mode, or return None."""
-        for grant in self._of(keys[0], holder):
-            is_alike = (grant.mode, grant.limit) == (options.mode, options.limit)
-            if is_alike and set(keys) <= set(grant.keys):
+        for grant in self._valid_grants(keys[0], holder):
+            is_same_mode = (grant.mode, grant.limit) == (options.mode, options.limit)
+            if is_same_mode and set(keys) <= set(grant.keys):
                 grant._entries += 1
                 return grant
         return None
@@ -212,7 +218,7 @@ class Holds:
     ) -> None:
         """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
         for key in keys:
-            for grant in self._of(key, holder):
+            for grant in self._valid_grants(key, holder):
                 if grant.mode == options.mode == "shared":
                     continue
                 itself = Holder(grant.token, None, owner, grant.mode, grant.remaining())
@@ -223,15 +229,15 @@ class Holds:
                     holders=(itself,),
                 )
 
-    def _of(self, key: str, holder: object) -> list[Grant]:
+    def _valid_grants(self, key: str, holder: object) -> list[Grant]:
         found = self._by_key.get(key, {}).values()
         return [each for each in found if each._holder is holder and each.remaining() > 0.0]
 
 
-def _report_ended(loop: asyncio.AbstractEventLoop) -> None:
+def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
     held = [
         grant
-        for holds, holders in _ended.pop(loop).items()
+        for holds, holders in _finished_holders.pop(loop).items()
         for grant in holds.plain_grants()
         if grant._holder in holders
     ]
@@ -254,14 +260,14 @@ def report_nothing_released(key: str | Grant, reason: str) -> None:
 
     Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
     """
-    told = "a grant" if isinstance(key, Grant) else repr(key)
-    log.warning("release_lock(%s) has released nothing: %s", told, reason)
+    argument = "a grant" if isinstance(key, Grant) else repr(key)
+    log.warning("release_lock(%s) has released nothing: %s", argument, reason)
 
 
 def some_of(grants: Sequence[Grant]) -> str:
     """Format the first few grants and a count of the rest for a log message."""
-    named = ", ".join(f"{grant.key!r} (token {grant.token})" for grant in grants[:NAMED_MAX])
-    more = len(grants) - NAMED_MAX
+    named = ", ".join(f"{grant.key!r} (token {grant.token})" for grant in grants[:LOGGED_LOCKS_MAX])
+    more = len(grants) - LOGGED_LOCKS_MAX
     return f"{named} and {more:,} more" if more > 0 else named
 
 

@@ -35,7 +35,7 @@ def deadline_after(sent_at: float, remaining: float) -> float:
     return sent_at + remaining * (1 - MARGIN_FRACTION) - MARGIN_SECONDS
 
 
-class Phase(Enum):
+class LeasePhase(Enum):
     """The health of a lease: good, at risk or ended."""
 
     GOOD = "good"
@@ -58,7 +58,7 @@ class Lease:
         """Create the lease of a newly opened session."""
         return cls(ttl, renewed_at=sent_at, deadline=deadline_after(sent_at, remaining))
 
-    def renewed(self, sent_at: float, remaining: float) -> None:
+    def record_renewal(self, sent_at: float, remaining: float) -> None:
         """Record the success of a renewal that was sent at `sent_at`."""
         self.renewed_at = max(self.renewed_at, sent_at)
         self.renewals_failed = 0
@@ -82,15 +82,15 @@ class Lease:
         """Return the time at which to warn the holders unless a renewal succeeds first."""
         return self.deadline - self.ttl * RISK_FRACTION
 
-    def phase(self, now: float) -> Phase:
+    def phase(self, now: float) -> LeasePhase:
         """Return whether the lease is good, at risk or ended at `now`."""
         if now >= self.deadline:
-            return Phase.ENDED
-        return Phase.AT_RISK if now >= self.risk_at() else Phase.GOOD
+            return LeasePhase.ENDED
+        return LeasePhase.AT_RISK if now >= self.risk_at() else LeasePhase.GOOD
 
 
 @dataclass(slots=True)
-class Bound:
+class HoldTimeLimit:
     """The time limits of one hold, which stop a hung worker from keeping a lock through renewals.
 
     `max_hold` limits the total seconds, and `progress_within` the seconds between progress reports. Infinity disables a
@@ -105,7 +105,7 @@ class Bound:
     def __post_init__(self) -> None:
         self.progressed_at = self.granted_at
 
-    def progressed(self, now: float) -> None:
+    def record_progress(self, now: float) -> None:
         """Record a progress report. This single assignment is safe from any thread."""
         self.progressed_at = now
 
@@ -117,7 +117,7 @@ class Bound:
         """Return the time at which to warn the holder: a third of the shortest limit or TTL before the end."""
         return self.ends_at() - min(ttl, self.max_hold, self.progress_within) * RISK_FRACTION
 
-    def is_out_of_time(self, now: float) -> bool:
+    def has_exceeded_max_hold(self, now: float) -> bool:
         """Return whether the hold has exceeded `max_hold`."""
         return now >= self.granted_at + self.max_hold
 
@@ -161,6 +161,6 @@ class RequestIds:
         return self.open[0] - 1 if self.open else self.last
 
     @property
-    def spread(self) -> int:
+    def retained_count(self) -> int:
         """The number of outcomes that the cluster must retain, counted from the oldest unsettled request id."""
         return self.last - self.settled

@@ -10,12 +10,12 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.connection.requester import refusal
+from holdfast.connection.requester import error_from_response
 from holdfast.errors import HoldfastError, LossCode
-from holdfast.grant import loss_of
+from holdfast.grant import exceeded_time_limit
 from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
-from holdfast.sessions.lease import Phase
+from holdfast.sessions.lease import LeasePhase
 
 if TYPE_CHECKING:
     import asyncio
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
     from holdfast.runtime.background import Chores
-    from holdfast.sessions.lease import Bound, Lease
+    from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -49,16 +49,16 @@ class SessionPort(Protocol):
     def end(self, reason: str, *, code: LossCode = ..., close: bool = True) -> None:
         """End the session locally, and with `close` also at the cluster."""
 
-    def run_out(self) -> None:
+    def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
 
-    def end_if_gone(self, answer: Answer) -> None:
+    def end_if_gone(self, response: Answer) -> None:
         """End the session locally if the response says that the cluster has ended it."""
 
     def end_if_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
 
-    def forced(self, token: int) -> None:
+    def handle_forced_release(self, token: int) -> None:
         """Handle an operator's forced release of the hold with this token."""
 
 
@@ -87,48 +87,48 @@ class LeaseKeeper:
         self._holds = holds
         self._on_renewed = () if on_renewed is None else (on_renewed,)
         self._renewer: asyncio.Task[None] | None = None
-        self._is_resting = False
+        self._is_sleeping = False
 
     def begin(self, chores: Chores, callbacks: Chores) -> None:
         """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
         self._chores, self._callbacks = chores, callbacks
         self._renewer = chores.spawn(self._renew(is_due=False), "renew")
-        chores.spawn(self._watch(), "watch")
+        chores.spawn(self._monitor_lease(), "watch")
         for grant in list(self._holds.values()):
-            self.watch_bound(grant)
+            self.monitor_time_limit(grant)
 
     def renew_now(self) -> None:
         """Renew the lease ahead of schedule if the session holds a lock."""
-        if self._is_resting and self._renewer is not None and self._holds:
-            self._is_resting = False
+        if self._is_sleeping and self._renewer is not None and self._holds:
+            self._is_sleeping = False
             self._renewer.cancel()
             self._renewer = self._chores.spawn(self._renew(is_due=True), "renew")
 
-    def watch_bound(self, grant: Grant) -> None:
+    def monitor_time_limit(self, grant: Grant) -> None:
         """Start a task that ends the session when the grant exceeds its time limit, if it has one."""
         if grant._bound is not None:
-            self._chores.spawn(self._watch_bound(grant, grant._bound), "bound")
+            self._chores.spawn(self._enforce_time_limit(grant, grant._bound), "bound")
 
     def warn(self, grant: Grant) -> None:
         """Call the grant's `on_at_risk` callbacks."""
         self._callbacks.call(grant._hooks.on_at_risk, grant, grant.remaining())
 
-    async def _rest(self) -> None:
-        self._is_resting = True
+    async def _sleep_until_renewal(self) -> None:
+        self._is_sleeping = True
         await self._clock.sleep_until(self.lease.renew_at())
-        self._is_resting = False
+        self._is_sleeping = False
 
     async def _renew(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
         seconds = min(lease.ttl * RENEW_ATTEMPT_FRACTION, RENEW_ATTEMPT_SECONDS_MAX)
         request = RenewBody(session.id)
         if not is_due:
-            await self._rest()
+            await self._sleep_until_renewal()
         while True:
-            if any(loss_of(each._bound, clock.now()) for each in self._holds.values()):
+            if any(exceeded_time_limit(each._bound, clock.now()) for each in self._holds.values()):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
-                conclusion = await self._requester.ask(
+                final = await self._requester.ask(
                     request,
                     give_up_at=math.inf,
                     attempt_seconds=seconds,
@@ -137,34 +137,34 @@ class LeaseKeeper:
             except HoldfastError as error:  # not expected: the monitor cancels the retries
                 log.warning("lease renewal failed, retrying: %s", error)
                 continue
-            answer = conclusion.answer
-            if answer.code is None:
+            response = final.response
+            if response.code is None:
                 left = max(0.0, lease.deadline - clock.now())
-                lease.renewed(answer.sent_at, remaining_of(answer))
+                lease.record_renewal(response.sent_at, remaining_lease_seconds(response))
                 self._callbacks.call(self._on_renewed, left)
                 self.is_at_risk = False
-                for token in answer.body.get("forced") or ():
-                    session.forced(int(token))
-                await self._rest()
+                for token in response.body.get("forced") or ():
+                    session.handle_forced_release(int(token))
+                await self._sleep_until_renewal()
                 continue
-            session.end_if_gone(answer)
+            session.end_if_gone(response)
             if session.ended.done():
                 return
-            self._renewal_failed(str(refusal(answer)))
-            log.warning("lease renewal failed, retrying: %s", refusal(answer))
-            await try_elsewhere(self._requester, answer, lease.ttl)
+            self._renewal_failed(str(error_from_response(response)))
+            log.warning("lease renewal failed, retrying: %s", error_from_response(response))
+            await fail_over_and_back_off(self._requester, response, lease.ttl)
 
-    def _renewal_failed(self, told: str) -> None:
+    def _renewal_failed(self, message: str) -> None:
         self.lease.renewals_failed += 1
-        self.last_failure = told
+        self.last_failure = message
 
-    async def _watch(self) -> None:
+    async def _monitor_lease(self) -> None:
         while True:
             phase = self.lease.phase(self._clock.now())
-            if phase is Phase.ENDED:
-                self._session.run_out()
+            if phase is LeasePhase.ENDED:
+                self._session.expire_locally()
                 return
-            if phase is Phase.GOOD:
+            if phase is LeasePhase.GOOD:
                 await self._clock.sleep_until(self.lease.risk_at())
                 continue
             if not self.is_at_risk:
@@ -173,12 +173,12 @@ class LeaseKeeper:
                     self.warn(grant)
             await self._clock.sleep_until(self.lease.deadline)
 
-    async def _watch_bound(self, grant: Grant, bound: Bound) -> None:
+    async def _enforce_time_limit(self, grant: Grant, bound: HoldTimeLimit) -> None:
         """Warn the holder and end its dedicated session at the hold's time limit, which progress may postpone."""
         warned_for = -math.inf
         while True:
             now = self._clock.now()
-            loss = loss_of(bound, now)
+            loss = exceeded_time_limit(bound, now)
             if loss is not None:
                 self._session.end(loss[1], code=loss[0], close=False)
                 return
@@ -192,15 +192,15 @@ class LeaseKeeper:
             await self._clock.sleep_until(ends_at)
 
 
-def remaining_of(answer: Answer) -> float:
+def remaining_lease_seconds(response: Answer) -> float:
     """Return the remaining lease that a response reports, in seconds."""
-    return int(answer.body["remaining_ms"]) / MS_PER_SECOND
+    return int(response.body["remaining_ms"]) / MS_PER_SECOND
 
 
-async def try_elsewhere(requester: Requester, answer: Answer, ttl: float) -> None:
+async def fail_over_and_back_off(requester: Requester, response: Answer, ttl: float) -> None:
     """Switch endpoint and sleep after a temporary refusal, such as a rate limit or a credential rotation.
 
     Another node may accept the request, because each node keeps its old access rules until it restarts.
     """
-    requester.endpoints.failed(answer.endpoint)
+    requester.endpoints.failed(response.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)

@@ -39,7 +39,7 @@ class Sessions:
         *,
         ttl: float,
         owner: str | None,
-        patience: float,
+        request_timeout: float,
         new_session_id: Callable[[], str],
         on_renewed: Callable[[float], object] | None = None,
     ) -> None:
@@ -47,7 +47,7 @@ class Sessions:
         self._holds = holds
         self._ttl = ttl
         self._owner = owner
-        self._patience = patience
+        self._request_timeout = request_timeout
         self._new_session_id = new_session_id
         self._on_renewed = on_renewed
         self._chores = Chores()
@@ -68,7 +68,7 @@ class Sessions:
         """Return the number of open sessions."""
         return len(self._open)
 
-    def at_hand(self, now: float) -> Session | None:
+    def ready_shared_session(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
         shared = self._shared
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
@@ -77,21 +77,21 @@ class Sessions:
     async def session(self, ttl: float | None) -> Session:
         """Return the shared session, opening it if necessary, or open a dedicated one if `ttl` is given."""
         if ttl is not None:
-            opening = self._chores.spawn(self._open_one(ttl), "open", awaited=True)
+            opening = self._chores.spawn(self._open_session(ttl), "open", awaited=True)
             try:
-                return await self._shielded(opening)
+                return await self._await_opening(opening)
             except asyncio.CancelledError:
                 # No other caller waits for this one, so its outcome is not needed.
-                opening.add_done_callback(_retire)
+                opening.add_done_callback(_retire_opened_session)
                 raise
         shared = self._shared
         if shared is not None and shared.is_usable:
             return shared
         if self._opening is None:
             self._opening = self._chores.spawn(self._open_shared(), "open", awaited=True)
-        return await self._shielded(self._opening)
+        return await self._await_opening(self._opening)
 
-    async def _shielded(self, opening: asyncio.Task[Session]) -> Session:
+    async def _await_opening(self, opening: asyncio.Task[Session]) -> Session:
         await asyncio.wait({opening})
         if opening.cancelled():
             raise ClientClosed("the client was closed")
@@ -99,19 +99,19 @@ class Sessions:
 
     async def _open_shared(self) -> Session:
         try:
-            self._shared = await self._open_one(self._ttl)
+            self._shared = await self._open_session(self._ttl)
             return self._shared
         finally:
             self._opening = None
 
-    async def _open_one(self, ttl: float) -> Session:
+    async def _open_session(self, ttl: float) -> Session:
         self._loop = asyncio.get_running_loop()
         session = await Session.open(
             self._requester,
             session_id=self._new_session_id(),
             ttl=ttl,
             owner=self._owner,
-            patience=self._patience,
+            request_timeout=self._request_timeout,
             callbacks=self._chores,
             forget=self._holds.forget,
             on_renewed=self._on_renewed,
@@ -119,12 +119,12 @@ class Sessions:
         if self.is_closed:
             await session.close(CLOSE_SECONDS)
             raise ClientClosed("the client was closed")
-        self._keep(session)
+        self._register(session)
         return session
 
-    def _keep(self, session: Session) -> None:
+    def _register(self, session: Session) -> None:
         self._open[session] = None
-        session.ended.add_done_callback(lambda _: self._ended(session))
+        session.ended.add_done_callback(lambda _: self._on_session_ended(session))
 
     def resume(self) -> None:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
@@ -132,17 +132,17 @@ class Sessions:
         self._chores = Chores()
         self._opening = None
         for session in list(self._open):
-            session.resume(self._chores, is_held=self._holds.are_plain(session.tokens()))
-            self._keep(session)
+            session.resume(self._chores, is_held=self._holds.are_manual(session.tokens()))
+            self._register(session)
 
-    def _ended(self, session: Session) -> None:
+    def _on_session_ended(self, session: Session) -> None:
         self._open.pop(session, None)
         if self._shared is session:
             self._shared = None
 
-    def spawn(self, work: Coroutine[Any, Any, None], what: str) -> None:
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Start a background task for which `aclose` waits."""
-        self._chores.spawn(work, what)
+        self._chores.spawn(work, name)
 
     # -- closing
 
@@ -151,7 +151,7 @@ class Sessions:
 
         It waits up to `CLOSE_SECONDS` for the cluster, and as long again for callbacks.
         """
-        await asyncio.shield(self._begin_end())
+        await asyncio.shield(self._start_closing())
 
     async def _close_all(self) -> None:
         try:
@@ -178,11 +178,11 @@ class Sessions:
         if loop is None or self.is_closed:
             return
         try:
-            loop.call_soon_threadsafe(self._begin_end)
+            loop.call_soon_threadsafe(self._start_closing)
         except RuntimeError:  # that loop is closed: nothing is renewed, and the locks expire
             log.debug("a client was dropped after its event loop had ended")
 
-    def _begin_end(self) -> asyncio.Task[None]:
+    def _start_closing(self) -> asyncio.Task[None]:
         if self._ending is None:
             self.is_closed = True
             self._shared = None
@@ -192,6 +192,6 @@ class Sessions:
         return self._ending
 
 
-def _retire(opening: asyncio.Task[Session]) -> None:
+def _retire_opened_session(opening: asyncio.Task[Session]) -> None:
     if not opening.cancelled() and opening.exception() is None:
         opening.result().retire()

@@ -21,14 +21,14 @@ from holdfast.connection.requester import (
     ATTEMPT_SECONDS,
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
-    Conclusion,
-    refusal,
-    seconds_of_wait,
-    wait_ms_of,
+    FinalResponse,
+    capped_wait_ms,
+    error_from_response,
+    wait_attempt_timeout,
 )
-from holdfast.connection.stream_frames import TERMS_DEFAULTS
+from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
-from holdfast.grant import LEASE_RAN_OUT, loss_of
+from holdfast.grant import LEASE_EXPIRED_MESSAGE, exceeded_time_limit
 from holdfast.keys import named
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
@@ -38,13 +38,13 @@ from holdfast.results.granted import Granted, granted_by_body
 from holdfast.runtime.background import Chores
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease import Lease, RequestIds
-from holdfast.sessions.lease_keeper import LeaseKeeper, remaining_of
-from holdfast.sessions.unacknowledged import OVER_CODES, Unacknowledged
+from holdfast.sessions.lease_keeper import LeaseKeeper, remaining_lease_seconds
+from holdfast.sessions.unacknowledged import HOLD_ENDED_CODES, CleanupRetrier
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
-    from holdfast.connection.attempts import Unanswered
+    from holdfast.connection.attempts import FailedAttempt
     from holdfast.connection.pending_call import Sent
     from holdfast.connection.requester import Requester
     from holdfast.connection.stream_frames import Entry
@@ -62,7 +62,7 @@ It is well below a node's limit for a session.
 
 ENDED_BY_OPERATOR: Final = "ended by an operator"
 
-DECIDED_CODES: Final = NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD}
+FINAL_REFUSAL_CODES: Final = NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes with which the lock table itself refuses an acquire; they cover all attempts of the request."""
 
 
@@ -75,7 +75,7 @@ class Session:
         *,
         session_id: str,
         lease: Lease,
-        patience: float,
+        request_timeout: float,
         callbacks: Chores,
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
@@ -91,14 +91,14 @@ class Session:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._requester = requester
         self._clock = requester.clock
-        self._patience = patience
+        self._request_timeout = request_timeout
         self._callbacks = callbacks
         self._forget = forget
         self._chores = Chores()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
-        self._unacknowledged = Unacknowledged(self, requester, lease, self.ids)
-        self._attempt_seconds = min(ATTEMPT_SECONDS, patience)
+        self._unacknowledged = CleanupRetrier(self, requester, lease, self.ids)
+        self._attempt_seconds = min(ATTEMPT_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self._waits: set[Sent] = set()
@@ -112,35 +112,35 @@ class Session:
         session_id: str,
         ttl: float,
         owner: str | None,
-        patience: float,
+        request_timeout: float,
         callbacks: Chores,
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
     ) -> Session:
         """Open a session at the cluster and start renewing it; may raise `Refused`, `Unreachable` or `UnknownOutcome`."""
         request = bodies.OpenBody(round(ttl * wire.MS_PER_SECOND), session_id, owner)
-        give_up_at = requester.clock.now() + patience
-        answer = (await requester.ask(request, give_up_at=give_up_at)).answer
-        if answer.code is not None:
-            raise refusal(answer)
-        lease = Lease.opened(ttl, answer.sent_at, remaining_of(answer))
+        give_up_at = requester.clock.now() + request_timeout
+        response = (await requester.ask(request, give_up_at=give_up_at)).response
+        if response.code is not None:
+            raise error_from_response(response)
+        lease = Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response))
         session = cls(
             requester,
             session_id=session_id,
             lease=lease,
-            patience=patience,
+            request_timeout=request_timeout,
             callbacks=callbacks,
             forget=forget,
             on_renewed=on_renewed,
         )
-        session._begin()
+        session._start_tasks()
         return session
 
-    def _begin(self) -> None:
+    def _start_tasks(self) -> None:
         transport = self._requester.transport
         if isinstance(transport, Telling):
-            transport.tell(self.id, self._told)
-            self.ended.add_done_callback(self._tell_no_more)
+            transport.tell(self.id, self._on_push)
+            self.ended.add_done_callback(self._unsubscribe)
         self._keeper.begin(self._chores, self._callbacks)
         self._unacknowledged.begin(self._chores)
 
@@ -154,7 +154,7 @@ class Session:
         if not is_held:
             self.end("the event loop was closed while the lock was held", close=False)
             return
-        self._begin()
+        self._start_tasks()
 
     def tokens(self) -> list[int]:
         """Return the tokens of the held locks."""
@@ -166,7 +166,7 @@ class Session:
         if self.ended.done():
             return False
         if self._clock.now() >= self.lease.deadline:
-            self.run_out()
+            self.expire_locally()
             return False
         return self.is_open
 
@@ -188,7 +188,7 @@ class Session:
         settled = ids.open[0] - 1
         if request_id - settled >= REQUEST_SPREAD_MAX:
             self.retire()
-        first: Granted | Answer | Unanswered | None = None
+        first: Granted | Answer | FailedAttempt | None = None
         sent = None
         try:
             # Fast path, unless the options set a request field that this entry does not encode.
@@ -198,13 +198,13 @@ class Session:
                 names = keys[0] if len(keys) == 1 else keys
                 entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
                 if attempt is not None:
-                    entry += (*TERMS_DEFAULTS, attempt)
+                    entry += (*LOCK_OPTION_DEFAULTS, attempt)
                 if options is DEFAULTS or (left := wait_until - self._clock.now()) <= 0.0:
                     sent = self._requester.send(entry, self._attempt_seconds)
                 else:
-                    sent = self._send_wait(entry, left)
+                    sent = self._send_waiting_acquire(entry, left)
                 if sent is not None and len(keys) == 1:
-                    first = sent.granted(await sent.future, keys[0])
+                    first = sent.decode_grant(await sent.future, keys[0])
                 elif sent is not None:
                     request = bodies.AcquireBody(keys=list(keys), session=self.id)
                     first = sent.outcome(await sent.future, request)
@@ -219,68 +219,68 @@ class Session:
         if isinstance(first, Granted):
             ids.settle(request_id)
             return first
-        return await self._ask_on(keys, request_id, wait_until, context, options, first)
+        return await self._acquire_with_retries(
+            keys, request_id, wait_until, context, options, first
+        )
 
-    async def _ask_on(
+    async def _acquire_with_retries(
         self,
         keys: tuple[str, ...],
         request_id: int,
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Answer | Unanswered | None,
+        first: Answer | FailedAttempt | None,
     ) -> Granted | Answer | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         is_known = is_granted = False
         try:
-            conclusion = await self._ask_acquire(
-                keys, request_id, wait_until, context, options, first
-            )
-            if conclusion is None:
+            final = await self._send_acquire(keys, request_id, wait_until, context, options, first)
+            if final is None:
                 return None
-            answer = conclusion.answer
+            response = final.response
             if (
-                conclusion.may_have_acted
-                and answer.code is not None
-                and answer.code not in DECIDED_CODES
+                final.may_have_acted
+                and response.code is not None
+                and response.code not in FINAL_REFUSAL_CODES
             ):
                 raise UnknownOutcome(
                     "an attempt got no response, and its retry was refused before reaching the lock table"
-                ) from refusal(answer, keys)
-            is_known, is_granted = True, answer.code is None
+                ) from error_from_response(response, keys)
+            is_known, is_granted = True, response.code is None
             if is_granted:
-                return self._granted(answer)
-            self.end_if_gone(answer)
+                return self._decode_grant(response)
+            self.end_if_gone(response)
         except Unreachable:
             is_known = True
             raise
         except UnknownOutcome as error:
-            told = f"{named(keys)} may have been acquired, and is being released in the background: {error}"
-            raise UnknownOutcome(told) from error
+            message = f"{named(keys)} may have been acquired, and is being released in the background: {error}"
+            raise UnknownOutcome(message) from error
         else:
-            return answer
+            return response
         finally:
             if is_known:
                 self.ids.settle(request_id)
-                if not is_granted:  # the caller is about to call `hold`
+                if not is_granted:  # the caller is about to call `register_hold`
                     self.end_if_idle()
             else:
                 self._unacknowledged.withdraw(request_id)
 
-    def _granted(self, answer: Answer) -> Granted:
+    def _decode_grant(self, response: Answer) -> Granted:
         """Decode a grant; if it is malformed, end the session so that the lock does not stay held."""
         try:
-            return granted_by_body(answer.sent_at, answer.body)
+            return granted_by_body(response.sent_at, response.body)
         except (KeyError, TypeError, ValueError) as error:
             self.end("the coordinator sent a grant that cannot be read")
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
-    def hold(self, grant: Grant) -> None:
+    def register_hold(self, grant: Grant) -> None:
         """Register a grant with this session and start monitoring its time limit."""
         self._holds[grant.token] = grant
         keeper = self._keeper
         if grant._bound is not None:
-            keeper.watch_bound(grant)
+            keeper.monitor_time_limit(grant)
         if keeper.is_at_risk:
             keeper.warn(grant)
 
@@ -296,8 +296,11 @@ class Session:
             return True
         now = self._clock.now()
         if now >= self.lease.deadline:  # the process stalled, and the monitor has not run yet
-            self.run_out()
-        elif grant._bound is not None and (loss := loss_of(grant._bound, now)) is not None:
+            self.expire_locally()
+        elif (
+            grant._bound is not None
+            and (loss := exceeded_time_limit(grant._bound, now)) is not None
+        ):
             self.end(loss[1], code=loss[0], close=False)
         if not holds.forget(grant):
             return False
@@ -319,16 +322,18 @@ class Session:
                     self.end_if_idle()
                 return True
             first = sent.outcome(result)
-        return await self._ask_release(grant, first)
+        return await self._release_with_retries(grant, first)
 
-    async def _ask_release(self, grant: Grant, first: Answer | Unanswered | None) -> bool:
+    async def _release_with_retries(
+        self, grant: Grant, first: Answer | FailedAttempt | None
+    ) -> bool:
         """Retry a release on the general path. `first` is the fast path's outcome, if any."""
         request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
         if grant._outcome is not None:
             self._unacknowledged.outcomes[grant.token] = request
-        give_up_at = self._clock.now() + self._patience
+        give_up_at = self._clock.now() + self._request_timeout
         try:
-            answer = await session_requests.ask_with_fallback(
+            response = await session_requests.request_with_fallback(
                 self._requester, request, give_up_at, self.ended, first
             )
         except BaseException as error:
@@ -342,11 +347,13 @@ class Session:
                 )
                 return False
             raise
-        is_released = answer.code is None
+        is_released = response.code is None
         if not is_released:
-            log.warning("release of token %d was refused: %s", grant.token, refusal(answer))
-            self.end_if_gone(answer)
-            if answer.code not in OVER_CODES:
+            log.warning(
+                "release of token %d was refused: %s", grant.token, error_from_response(response)
+            )
+            self.end_if_gone(response)
+            if response.code not in HOLD_ENDED_CODES:
                 self._unacknowledged.release(request)
                 return False
         self._unacknowledged.outcomes.pop(grant.token, None)
@@ -370,27 +377,27 @@ class Session:
             if isinstance(reply, list) and reply[0] == COMPLETE:
                 return None
             first = sent.outcome(reply)
-        answer = await self.ask(
+        response = await self.ask(
             bodies.CompleteBody(self.id, grant.token, result, retain_ms, keys), first
         )
-        return None if answer.code is None else answer
+        return None if response.code is None else response
 
-    async def ask(self, request: Request, first: Answer | Unanswered | None = None) -> Answer:
+    async def ask(self, request: Request, first: Answer | FailedAttempt | None = None) -> Answer:
         """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.settle()
-        give_up_at = self._clock.now() + self._patience
-        answer = (await self._requester.ask(request, give_up_at=give_up_at, first=first)).answer
-        self.end_if_gone(answer)
-        return answer
+        give_up_at = self._clock.now() + self._request_timeout
+        response = (await self._requester.ask(request, give_up_at=give_up_at, first=first)).response
+        self.end_if_gone(response)
+        return response
 
-    def ended_by_holder(self, grant: Grant) -> None:
+    def mark_completed(self, grant: Grant) -> None:
         """Unregister a hold whose completion the cluster has acknowledged."""
         self._forget(grant)
         grant._released()
         self._holds.pop(grant.token, None)
         self.end_if_idle()
 
-    def forced(self, token: int) -> None:
+    def handle_forced_release(self, token: int) -> None:
         """Mark a force-released hold as lost, and acknowledge it so that renewals stop reporting it.
 
         An unknown token may belong to a grant that has not arrived yet:
@@ -404,45 +411,47 @@ class Session:
         """
         grant = self._holds.get(token)
         if grant is not None:
-            self.lose(grant, LossCode.FORCED, ENDED_BY_OPERATOR)
-        elif self.ids.spread > 0:
+            self.mark_lost(grant, LossCode.FORCED, ENDED_BY_OPERATOR)
+        elif self.ids.retained_count > 0:
             return
         self._unacknowledged.acknowledge_forced(token)
 
-    def give_back(self, token: int) -> None:
+    def release_unused(self, token: int) -> None:
         """Release a grant that arrived after the session ended locally. It was never used, so it need not expire."""
         request = bodies.ReleaseBody(token, self.id, "unused")
         self._unacknowledged.outcomes[token] = request
-        self.run_out()
-        self._callbacks.spawn(self._try(request, self.lease.ttl), "give back")
+        self.expire_locally()
+        self._callbacks.spawn(self._send_best_effort(request, self.lease.ttl), "give back")
 
-    def _send_wait(self, entry: Entry, left: float) -> Sent | None:
+    def _send_waiting_acquire(self, entry: Entry, left: float) -> Sent | None:
         """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
-        entry[5] = wait_ms_of(left)
-        sent = self._requester.send(entry, seconds_of_wait(left + self._patience))
+        entry[5] = capped_wait_ms(left)
+        sent = self._requester.send(entry, wait_attempt_timeout(left + self._request_timeout))
         if sent is not None:
             self._waits.add(sent)
         return sent
 
-    def _ask_acquire(
+    def _send_acquire(
         self,
         keys: tuple[str, ...],
         request_id: int,
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Answer | Unanswered | None,
-    ) -> Coroutine[Any, Any, Conclusion | None]:
+        first: Answer | FailedAttempt | None,
+    ) -> Coroutine[Any, Any, FinalResponse | None]:
         now = self._clock.now()
         request_for = partial(
-            session_requests.acquire, self.id, self.ids, request_id, keys, context, options
+            session_requests.build_acquire, self.id, self.ids, request_id, keys, context, options
         )
         if wait_until <= now:
-            return self._requester.ask(request_for(0), give_up_at=now + self._patience, first=first)
-        return self._requester.ask_waiting(
+            return self._requester.ask(
+                request_for(0), give_up_at=now + self._request_timeout, first=first
+            )
+        return self._requester.request_with_wait(
             request_for,
             wait_until=wait_until,
-            patience=self._patience,
+            request_timeout=self._request_timeout,
             ended=self.ended,
             first=first,
         )
@@ -461,19 +470,19 @@ class Session:
             sent.stop()
         self._chores.cancel()
         for grant in list(self._holds.values()):
-            self.lose(grant, code, reason)
+            self.mark_lost(grant, code, reason)
         if close:
             self._callbacks.spawn(self._close(self.lease.ttl), "close")
 
-    def lose(self, grant: Grant, code: LossCode, reason: str) -> None:
+    def mark_lost(self, grant: Grant, code: LossCode, reason: str) -> None:
         """Mark one hold as lost, cancel its block and call its callbacks.
 
         The grant is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
         """
         self._holds.pop(grant.token, None)
-        is_news = grant._lose(code, reason)
+        is_newly_lost = grant._lose(code, reason)
         self._forget(grant)
-        if is_news:
+        if is_newly_lost:
             for cancel in list(grant._cancel_bodies):
                 cancel()
             self._callbacks.call(grant._hooks.on_lost, grant)
@@ -495,7 +504,9 @@ class Session:
                 releases.append(bodies.ReleaseBody(token, self.id))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
         if is_at_work:
-            return await self._try_all(releases + self._unacknowledged.requests(), seconds)
+            return await self._send_all_best_effort(
+                releases + self._unacknowledged.requests(), seconds
+            )
         return await self._close(seconds)
 
     def retire(self) -> None:
@@ -505,10 +516,10 @@ class Session:
 
     def end_if_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
-        if not self.is_open and not self._holds and self.ids.spread == 0:
+        if not self.is_open and not self._holds and self.ids.retained_count == 0:
             self.end("the session was replaced")
 
-    def _told(self, forced: tuple[int, ...] | None) -> None:
+    def _on_push(self, forced: tuple[int, ...] | None) -> None:
         """Handle a pushed notification: None for an ended session, forced tokens, or an empty tuple after an endpoint switch."""
         if forced is None:
             self.end("the cluster ended the session (pushed)", close=False)
@@ -516,45 +527,51 @@ class Session:
             self._keeper.renew_now()
         for token in forced or ():
             if token in self._holds:  # otherwise a response has already reported it
-                self.forced(token)
+                self.handle_forced_release(token)
 
-    def _tell_no_more(self, _: asyncio.Future[str]) -> None:
+    def _unsubscribe(self, _: asyncio.Future[str]) -> None:
         if isinstance(self._requester.transport, Telling):
             self._requester.transport.tell_no_more(self.id)
 
-    def end_if_gone(self, answer: Answer) -> None:
+    def end_if_gone(self, response: Answer) -> None:
         """End the session locally if the response says that the cluster has ended it."""
-        code = answer.code
+        code = response.code
         if code in SESSION_GONE_CODES:
             self.end(f"the cluster ended the session ({code})", close=False)
 
     async def _close(self, seconds: float) -> bool:
         """Close the session at the cluster, or leave it to expire if unfinished holds cannot be reported first."""
         give_up_at = self._clock.now() + seconds
-        if not await self._try_all(self._unacknowledged.before_close(), seconds):
+        if not await self._send_all_best_effort(self._unacknowledged.before_close(), seconds):
             return False
-        return await self._try(CloseBody(self.id), give_up_at - self._clock.now())
+        return await self._send_best_effort(CloseBody(self.id), give_up_at - self._clock.now())
 
-    async def _try_all(self, requests: list[Request], seconds: float) -> bool:
+    async def _send_all_best_effort(self, requests: list[Request], seconds: float) -> bool:
         """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
         give_up_at = self._clock.now() + seconds
-        if requests and not await self._try(requests[0], seconds):
+        if requests and not await self._send_best_effort(requests[0], seconds):
             return False
         seconds = give_up_at - self._clock.now()
-        return all(await asyncio.gather(*(self._try(each, seconds) for each in requests[1:])))
+        return all(
+            await asyncio.gather(*(self._send_best_effort(each, seconds) for each in requests[1:]))
+        )
 
-    async def _try(self, request: Request, seconds: float) -> bool:
+    async def _send_best_effort(self, request: Request, seconds: float) -> bool:
         """Send a cleanup request and return whether it succeeded. If it fails, the session's expiry frees the locks."""
         give_up_at = self._clock.now() + seconds
         try:
-            answer = await session_requests.ask_with_fallback(self._requester, request, give_up_at)
+            response = await session_requests.request_with_fallback(
+                self._requester, request, give_up_at
+            )
         except (Unreachable, UnknownOutcome) as error:
             log.warning("cannot close the session, so it will expire after its TTL: %s", error)
             return False
-        return answer.code is None or answer.code in OVER_CODES
+        return response.code is None or response.code in HOLD_ENDED_CODES
 
-    def run_out(self) -> None:
+    def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
         failed = self.lease.renewals_failed
-        told = f" ({failed} attempts failed, last: {self._keeper.last_failure})" if failed else ""
-        self.end(LEASE_RAN_OUT + told, code=LossCode.NOT_RENEWED, close=not self._holds)
+        message = (
+            f" ({failed} attempts failed, last: {self._keeper.last_failure})" if failed else ""
+        )
+        self.end(LEASE_EXPIRED_MESSAGE + message, code=LossCode.NOT_RENEWED, close=not self._holds)

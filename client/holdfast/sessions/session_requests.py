@@ -12,7 +12,7 @@ from holdfast.protocol.requests import Request
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.attempts import Answer, Unanswered
+    from holdfast.connection.attempts import Answer, FailedAttempt
     from holdfast.connection.requester import Requester
     from holdfast.options import LockOptions
     from holdfast.sessions.lease import RequestIds
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 
-def acquire(
+def build_acquire(
     session: str,
     ids: RequestIds,
     request_id: int,
@@ -42,22 +42,24 @@ def acquire(
     )
 
 
-async def ask_with_fallback(
+async def request_with_fallback(
     requester: Requester,
     request: Request,
     give_up_at: float,
     ended: asyncio.Future[str] | None = None,
-    first: Answer | Unanswered | None = None,
+    first: Answer | FailedAttempt | None = None,
 ) -> Answer:
     """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
-    answer = (await requester.ask(request, give_up_at=give_up_at, ended=ended, first=first)).answer
-    is_rejected = answer.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
+    response = (
+        await requester.ask(request, give_up_at=give_up_at, ended=ended, first=first)
+    ).response
+    is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
-        return answer
+        return response
     log.log(
         logging.WARNING if request.outcome == "unclean" else logging.INFO,
         "token %d is released as a clean end, because the cluster cannot record failed holds; upgrade all nodes",
         request.token,
     )
     plain = bodies.ReleaseBody(request.token, request.session)
-    return (await requester.ask(plain, give_up_at=give_up_at, ended=ended)).answer
+    return (await requester.ask(plain, give_up_at=give_up_at, ended=ended)).response

@@ -10,10 +10,10 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.connection.requester import SESSION_GONE_CODES, refusal
+from holdfast.connection.requester import SESSION_GONE_CODES, error_from_response
 from holdfast.protocol import bodies
 from holdfast.sessions import session_requests
-from holdfast.sessions.lease_keeper import try_elsewhere
+from holdfast.sessions.lease_keeper import fail_over_and_back_off
 
 if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 log: logging.Logger = logging.getLogger("holdfast")
 
-OVER_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
+HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes that mean nothing is left to release or cancel. All others may be temporary."""
 
 
-class Unacknowledged:
+class CleanupRetrier:
     """Retries one session's unacknowledged releases and cancels in the background."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Unacknowledged:
         """Retry a release in the background until it is acknowledged."""
         if not self._session.ended.done():
             self._releases.append(request)
-            self._chores.spawn(self._repeat(request), "release")
+            self._chores.spawn(self._retry_until_acknowledged(request), "release")
 
     def withdraw(self, request_id: int) -> None:
         """Cancel an acquire with an unknown outcome in the background, removing its waiter or its hold."""
@@ -78,27 +78,31 @@ class Unacknowledged:
             self._chores.spawn(self._acknowledge_forced(token), "acknowledge")
 
     async def _withdraw(self, request_id: int) -> None:
-        await self._repeat(bodies.CancelBody(self._session.id, request_id))
+        await self._retry_until_acknowledged(bodies.CancelBody(self._session.id, request_id))
         self._ids.settle(request_id)
         self._session.end_if_idle()
 
     async def _acknowledge_forced(self, token: int) -> None:
         request = bodies.ReleaseBody(token, self._session.id)
         # The expected response is `not_held`. The end of the session cancels the retries.
-        conclusion = await self._requester.ask(request, give_up_at=math.inf)
-        self._session.end_if_gone(conclusion.answer)
+        final = await self._requester.ask(request, give_up_at=math.inf)
+        self._session.end_if_gone(final.response)
 
-    async def _repeat(self, request: Request) -> None:
+    async def _retry_until_acknowledged(self, request: Request) -> None:
         while True:
-            answer = await session_requests.ask_with_fallback(self._requester, request, math.inf)
-            if answer.code is None:
+            response = await session_requests.request_with_fallback(
+                self._requester, request, math.inf
+            )
+            if response.code is None:
                 break
-            log.warning("background release or cancel was refused: %s", refusal(answer))
-            if answer.code in OVER_CODES:
+            log.warning(
+                "background release or cancel was refused: %s", error_from_response(response)
+            )
+            if response.code in HOLD_ENDED_CODES:
                 break
-            await try_elsewhere(self._requester, answer, self._lease.ttl)
+            await fail_over_and_back_off(self._requester, response, self._lease.ttl)
         if isinstance(request, bodies.ReleaseBody) and request in self._releases:
             self._releases.remove(request)
             self.outcomes.pop(request.token, None)
-        self._session.end_if_gone(answer)
+        self._session.end_if_gone(response)
         self._session.end_if_idle()

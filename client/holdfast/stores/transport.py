@@ -55,10 +55,14 @@ log = logging.getLogger("holdfast")
 
 LIMITS: Final = Limits()
 
-STILL_HELD: Final = "nothing was recorded, and the lock is still held"
-OTHERWISE: Final = "has exclusive locks, but no history, explanations or forced release"
-WHO_HAS_RECORDS: Final = "Use SQLite, PostgreSQL, a cluster or memory://; require='calls=once' checks this when connecting"
-WHO_HAS_IT: Final = "Use a cluster or memory://; require='calls=all' checks this when connecting"
+STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
+UNSUPPORTED_CALL_MESSAGE: Final = (
+    "has exclusive locks, but no history, explanations or forced release"
+)
+RECORD_STORES_HINT: Final = "Use SQLite, PostgreSQL, a cluster or memory://; require='calls=once' checks this when connecting"
+FULL_STORES_HINT: Final = (
+    "Use a cluster or memory://; require='calls=all' checks this when connecting"
+)
 
 
 class StoreTransport:
@@ -77,9 +81,9 @@ class StoreTransport:
         sent_at = self._clock.now()
         try:
             async with self._clock.timeout(seconds):
-                body = await self._call(check_field_types(request))
+                body = await self._dispatch(check_field_types(request))
         except Refusal as refusal:
-            return Answer(_problem(refusal), sent_at, endpoint, refusal.code.value)
+            return Answer(_refusal_body(refusal), sent_at, endpoint, refusal.code.value)
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
@@ -92,19 +96,21 @@ class StoreTransport:
             self._is_closed = True
             await self._store.aclose()
 
-    async def _call(self, request: Request) -> msgspec.Struct | dict[str, Any]:
+    async def _dispatch(self, request: Request) -> msgspec.Struct | dict[str, Any]:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
-            return call.answer(await self._act(call.operation(request, _no_session, LIMITS)))
+            return call.answer(
+                await self._execute(call.operation(request, _raise_session_required, LIMITS))
+            )
         match request:
             case bodies.ReadBody():
                 return await self._read(request)
             case bodies.ClosedReadBody():
                 return await self._read_closed(request)
             case StatusBody():
-                return cluster_body(self._store.name, await self._store.time_ms())
-        self._lack(OTHERWISE)
+                return single_node_status(self._store.name, await self._store.time_ms())
+        self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _act(self, operation: Operation) -> Outcome:
+    async def _execute(self, operation: Operation) -> Outcome:
         store = self._store
         match operation:
             case OpenSession(session, ttl_ms, owner):
@@ -115,7 +121,7 @@ class StoreTransport:
             case CloseSession(session):
                 return Closed(tuple(await store.close(session)))
             case Acquire():
-                granted = await store.acquire(self._ask(operation))
+                granted = await store.acquire(self._build_acquire(operation))
                 return Granted(
                     granted.token,
                     granted.token,
@@ -123,7 +129,7 @@ class StoreTransport:
                     "exclusive",
                     operation.session,
                     granted.remaining_ms,
-                    tuple(map(_previous, granted.previous)),
+                    tuple(map(_convert_previous_hold, granted.previous)),
                     granted.previous_horizon,
                     recovering=granted.recovering,
                 )
@@ -134,24 +140,24 @@ class StoreTransport:
             case Cancel(session, int(request_id)):
                 return Cancelled(await store.cancel(session, request_id))
             case Cancel():
-                raise _no_number()
+                raise _invalid_request_id()
             case Complete():
                 return await self._complete(operation)
             case Resolve():
                 return await self._resolve(operation)
             case Checkpoint():
-                self._lack(f"keeps no checkpoints: {STILL_HELD}")
-        self._lack(OTHERWISE)
+                self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
+        self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
     async def _complete(self, operation: Complete) -> Completed:
-        store = self._record_store(STILL_HELD)
+        store = self._require_record_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
         done = Done(operation.result, operation.retain_ms)
         remaining_ms = await store.complete(operation.session, operation.token, done, keys)
         return Completed(operation.token, remaining_ms)
 
     async def _resolve(self, operation: Resolve) -> Resolved:
-        store = self._record_store("there is nothing to resolve")
+        store = self._require_record_store("there is nothing to resolve")
         done = None
         if isinstance(operation, ResolveDone):
             done = Done(operation.result, operation.retain_ms)
@@ -166,16 +172,16 @@ class StoreTransport:
             )
         return Resolved(is_resolved)
 
-    def _ask(self, operation: Acquire) -> Ask:
+    def _build_acquire(self, operation: Acquire) -> Ask:
         terms = operation.terms
         if terms.attempt is not None:
-            self._record_store("it cannot run `once`, and no attempt was started")
+            self._require_record_store("it cannot run `once`, and no attempt was started")
         if terms is not PLAIN and msgspec.structs.replace(terms, attempt=None) != PLAIN:
-            self._lack(
+            self._raise_unsupported(
                 "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
             )
         if not isinstance(operation.request_id, int):
-            raise _no_number()
+            raise _invalid_request_id()
         return Ask(
             session=operation.session,
             request_id=operation.request_id,
@@ -190,16 +196,16 @@ class StoreTransport:
     async def _read(self, body: bodies.ReadBody) -> dict[str, Any]:
         read = operations.read(body, wire.LIST_LIMIT_MAX)
         if isinstance(read, operations.ReadOne):
-            return _state(await self._store.read(read.key))
+            return _lock_body(await self._store.read(read.key))
         found = await self._store.locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
         return {
-            "locks": [_state(each) for each in page],
+            "locks": [_lock_body(each) for each in page],
             "next": page[-1].key if len(found) > read.limit else None,
         }
 
     async def _read_closed(self, body: bodies.ClosedReadBody) -> dict[str, Any]:
-        store = self._record_store("it has no closed keys to list")
+        store = self._require_record_store("it has no closed keys to list")
         read = operations.read_closed(body, wire.LIST_LIMIT_MAX)
         found = await store.closures(read.prefix, read.by, read.after, read.limit + 1)
         page = found[: read.limit]
@@ -208,15 +214,15 @@ class StoreTransport:
             "next": page[-1].key if len(found) > read.limit else None,
         }
 
-    def _record_store(self, consequence: str) -> RecordStore:
+    def _require_record_store(self, consequence: str) -> RecordStore:
         if self._records is None:
             raise Unsuitable(
-                f"{self._store.name} keeps no results: {consequence}. {WHO_HAS_RECORDS}."
+                f"{self._store.name} keeps no results: {consequence}. {RECORD_STORES_HINT}."
             )
         return self._records
 
-    def _lack(self, what: str) -> NoReturn:
-        raise Unsuitable(f"{self._store.name} {what}. {WHO_HAS_IT}.")
+    def _raise_unsupported(self, limitation: str) -> NoReturn:
+        raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
 def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Answer:
@@ -224,15 +230,15 @@ def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Answer:
     return Answer(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
 
 
-def _problem(refusal: Refusal) -> dict[str, Any]:
+def _refusal_body(refusal: Refusal) -> dict[str, Any]:
     code = refusal.code
     body: dict[str, Any] = {"code": code.value, "detail": refusal.detail}
     if code is wire.Code.HELD:
-        body["holders"] = [_holder(each) for each in refusal.holders]
+        body["holders"] = [_holder_body(each) for each in refusal.holders]
     return body | refusal.extra
 
 
-def _holder(holder: HolderView) -> dict[str, Any]:
+def _holder_body(holder: HolderView) -> dict[str, Any]:
     return {
         "token": holder.token,
         "session_ref": holder.session_ref,
@@ -242,7 +248,7 @@ def _holder(holder: HolderView) -> dict[str, Any]:
     }
 
 
-def _state(lock: LockView) -> dict[str, Any]:
+def _lock_body(lock: LockView) -> dict[str, Any]:
     waiters = [
         {
             "session_ref": each.session_ref,
@@ -255,30 +261,30 @@ def _state(lock: LockView) -> dict[str, Any]:
     ]
     return {
         "key": lock.key,
-        "holders": [] if lock.holder is None else [_holder(lock.holder)],
+        "holders": [] if lock.holder is None else [_holder_body(lock.holder)],
         "waiters": waiters,
         "queue_length": lock.queue_length,
         "closed": None if lock.closed is None else closure_view(lock.closed),
-        "previous": previous_view(_previous(lock.previous)),
+        "previous": previous_view(_convert_previous_hold(lock.previous)),
     }
 
 
-def _previous(told: locks.Previous | None) -> Previous | None:
-    if told is None:
+def _convert_previous_hold(previous: locks.Previous | None) -> Previous | None:
+    if previous is None:
         return None
-    ended = cast("Ended", told.ended)
-    return Previous(told.token, ended, resolved=told.resolved, failed=told.failed)
+    ended = cast("Ended", previous.ended)
+    return Previous(previous.token, ended, resolved=previous.resolved, failed=previous.failed)
 
 
-def _no_session() -> NoReturn:
+def _raise_session_required() -> NoReturn:
     raise bad_request("session", "is required")
 
 
-def _no_number() -> Problem:
+def _invalid_request_id() -> Problem:
     return bad_request("request_id", "is required and must be an integer")
 
 
-def cluster_body(name: str, time_ms: int) -> dict[str, Any]:
+def single_node_status(name: str, time_ms: int) -> dict[str, Any]:
     """Build a cluster status that describes a store as a one-node cluster."""
     node = {"name": name, "http": None, "raft": None, "state": "leader", "match_index": None}
     return {

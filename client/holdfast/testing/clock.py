@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-START: Final = 1000.0
+START_SECONDS: Final = 1000.0
 """The initial virtual time. It is not zero, so that confusing a timestamp with a duration fails a test."""
 
 
@@ -25,15 +25,15 @@ class _Alarm:
     instant: float
     clock: VirtualClock
     loop: asyncio.AbstractEventLoop
-    ring: Callable[[], object]
+    fire: Callable[[], object]
 
 
 class VirtualTime:
     """The thread-safe virtual timeline of one simulated cluster."""
 
     def __init__(self) -> None:
-        self._now = START
-        self._gate = threading.Lock()
+        self._now = START_SECONDS
+        self._mutex = threading.Lock()
         self._alarms: dict[int, _Alarm] = {}
         self._numbers = itertools.count()
 
@@ -47,9 +47,9 @@ class VirtualTime:
         Args:
             instant: The new time in seconds. Time never moves backwards.
         """
-        with self._gate:
+        with self._mutex:
             self._now = max(self._now, instant)
-        self._ring()
+        self._fire_due_alarms()
 
     def next_due(self, limit: float) -> float | None:
         """Find the earliest timer on the clocks that are not paused.
@@ -60,31 +60,31 @@ class VirtualTime:
         Returns:
             The timer's time, or None if no timer is due by `limit`.
         """
-        with self._gate:
+        with self._mutex:
             waited_for = [each.instant for each in self._alarms.values() if not each.clock.is_still]
         first = min(waited_for, default=math.inf)
         return first if first <= limit else None
 
     def loops(self) -> set[asyncio.AbstractEventLoop]:
         """Return the event loops that have pending virtual timers."""
-        with self._gate:
+        with self._mutex:
             return {each.loop for each in self._alarms.values()}
 
-    def _set(self, alarm: _Alarm) -> int | None:
+    def _add_alarm(self, alarm: _Alarm) -> int | None:
         """Register an alarm and return its id, or None if it is already due."""
-        with self._gate:
+        with self._mutex:
             if alarm.instant <= self._now and not alarm.clock.is_still:
                 return None
             number = next(self._numbers)
             self._alarms[number] = alarm
             return number
 
-    def _unset(self, number: int) -> None:
-        with self._gate:
+    def _remove_alarm(self, number: int) -> None:
+        with self._mutex:
             self._alarms.pop(number, None)
 
-    def _ring(self) -> None:
-        with self._gate:
+    def _fire_due_alarms(self) -> None:
+        with self._mutex:
             due = [
                 (number, each)
                 for number, each in self._alarms.items()
@@ -94,7 +94,7 @@ class VirtualTime:
                 del self._alarms[number]
         for _, each in sorted(due, key=lambda pair: pair[1].instant):
             if not each.loop.is_closed():
-                each.loop.call_soon_threadsafe(each.ring)
+                each.loop.call_soon_threadsafe(each.fire)
 
 
 class VirtualClock:
@@ -121,7 +121,7 @@ class VirtualClock:
     def go_on(self) -> None:
         """Resume the clock and fire the timers that became due during the pause."""
         self.is_still = False
-        self._time._ring()
+        self._time._fire_due_alarms()
 
     async def sleep_until(self, instant: float) -> None:
         """Sleep until a virtual time.
@@ -132,17 +132,17 @@ class VirtualClock:
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
 
-        def ring() -> None:
+        def fire() -> None:
             if not woken.done():
                 woken.set_result(None)
 
-        number = self._time._set(_Alarm(instant, self, loop, ring))
+        number = self._time._add_alarm(_Alarm(instant, self, loop, fire))
         if number is None:
             return
         try:
             await woken
         finally:
-            self._time._unset(number)
+            self._time._remove_alarm(number)
 
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncIterator[None]:
@@ -157,16 +157,16 @@ class VirtualClock:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(None) as block:
 
-            def ring() -> None:
+            def fire() -> None:
                 if not block.expired():
                     block.reschedule(loop.time())
 
             instant = self._time.now() + max(seconds, 0.0)
-            number = self._time._set(_Alarm(instant, self, loop, ring))
+            number = self._time._add_alarm(_Alarm(instant, self, loop, fire))
             if number is None:
-                ring()
+                fire()
             try:
                 yield
             finally:
                 if number is not None:
-                    self._time._unset(number)
+                    self._time._remove_alarm(number)

@@ -16,8 +16,8 @@ from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, Se
 from holdfast.options import hooks_of
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
-from holdfast.testing.clock import START, VirtualClock, VirtualTime
-from holdfast.testing.link import REQUEST_TYPES, Line, Link, Loss
+from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
+from holdfast.testing.link import REQUEST_TYPES, FaultInjectingTransport, LinkState, ScheduledLoss
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from holdfast.grant import Grant
-    from holdfast.testing.link import Call, What
+    from holdfast.testing.link import CallName, LossDirection
 
 T = TypeVar("T")
 
@@ -33,11 +33,11 @@ ENDPOINTS: Final = "http://n1.test,http://n2.test,http://n3.test"
 """Three fake addresses of the same lock table, so that a client can fail over."""
 SETTLE_TURNS: Final = 100
 """The event loop iterations that let all ready tasks finish; ten times the client's longest chain."""
-WALL_MS: Final = 1_767_225_600_000
+START_WALL_MS: Final = 1_767_225_600_000
 """The history timestamp at which a simulation starts: 1 January 2026, 00:00 UTC."""
 RUN_SECONDS_MAX: Final = 3600.0
 """The default limit on virtual time in `Cluster.run`."""
-INSTANTS_MAX: Final = 100_000
+TIMER_STEPS_MAX: Final = 100_000
 """The maximum number of timer steps in one advance, which catches loops that sleep for no time."""
 SETTLE_SECONDS: Final = 10.0
 """The real-time limit for a blocking client's event loop to run its ready tasks."""
@@ -50,8 +50,8 @@ class Cluster:
         self._time = VirtualTime()
         self._clock = VirtualClock(self._time)
         self._node = MemoryNode(self._clock, wall_ms=self._wall_ms)
-        self._lines: dict[AsyncClient | Client, Line] = {}
-        self._losses: list[Loss] = []
+        self._link_states: dict[AsyncClient | Client, LinkState] = {}
+        self._losses: list[ScheduledLoss] = []
         self._numbers = itertools.count(1)
 
     # -- clients
@@ -77,10 +77,10 @@ class Cluster:
         Returns:
             A client like that of `holdfast.connect`.
         """
-        settings = _settings(ttl, owner, timeout, on_at_risk, on_lost)
-        line = Line(VirtualClock(self._time), losses=self._losses)
-        client = AsyncClient(settings, self._ports(line))
-        self._lines[client] = line
+        settings = _build_settings(ttl, owner, timeout, on_at_risk, on_lost)
+        link = LinkState(VirtualClock(self._time), losses=self._losses)
+        client = AsyncClient(settings, self._build_ports(link))
+        self._link_states[client] = link
         return client
 
     def connect_sync(
@@ -105,10 +105,10 @@ class Cluster:
             A client like that of `holdfast.connect_sync`.
         """
         hooks = on_a_thread(on_at_risk), on_a_thread(on_lost)
-        settings = _settings(ttl, owner, timeout, *hooks)
-        line = Line(VirtualClock(self._time), losses=self._losses)
-        client = Client(settings, lambda: self._ports(line))
-        self._lines[client] = line
+        settings = _build_settings(ttl, owner, timeout, *hooks)
+        link = LinkState(VirtualClock(self._time), losses=self._losses)
+        client = Client(settings, lambda: self._build_ports(link))
+        self._link_states[client] = link
         return client
 
     # -- time
@@ -135,7 +135,7 @@ class Cluster:
             ValueError: `seconds` is negative.
         """
         await self.settle()
-        for instant in self._instants(seconds):
+        for instant in self._timer_steps(seconds):
             self._time.move_to(instant)
             await self.settle()
 
@@ -148,10 +148,10 @@ class Cluster:
         Raises:
             ValueError: `seconds` is negative.
         """
-        self._settle_others(None)
-        for instant in self._instants(seconds):
+        self._settle_other_loops(None)
+        for instant in self._timer_steps(seconds):
             self._time.move_to(instant)
-            self._settle_others(None)
+            self._settle_other_loops(None)
 
     async def run(self, work: Awaitable[T], *, limit: float = RUN_SECONDS_MAX) -> T:
         """Await `work`, advancing the virtual time whenever all tasks are blocked.
@@ -185,10 +185,10 @@ class Cluster:
     async def settle(self) -> None:
         """Run all ready tasks without advancing the virtual time."""
         own = asyncio.get_running_loop()
-        await _turns()
+        await _run_ready_tasks()
         if any(loop is not own for loop in self._time.loops()):
-            await asyncio.to_thread(self._settle_others, own)
-            await _turns()
+            await asyncio.to_thread(self._settle_other_loops, own)
+            await _run_ready_tasks()
 
     # -- faults
 
@@ -214,7 +214,7 @@ class Cluster:
         Args:
             client: A client of this cluster.
         """
-        self._line(client).clock.stop()
+        self._link_state_of(client).clock.stop()
 
     def resume(self, client: AsyncClient | Client) -> None:
         """Resume a paused client and fire its overdue timers.
@@ -222,7 +222,7 @@ class Cluster:
         Args:
             client: A client of this cluster.
         """
-        self._line(client).clock.go_on()
+        self._link_state_of(client).clock.go_on()
 
     def partition(self, client: AsyncClient | Client) -> None:
         """Drop all messages between a client and the cluster until `heal` is called.
@@ -230,15 +230,15 @@ class Cluster:
         Args:
             client: A client of this cluster.
         """
-        self._line(client).cut()
+        self._link_state_of(client).cut()
 
     def heal(self) -> None:
         """End all network partitions. Dropped messages stay lost."""
-        for line in self._lines.values():
-            line.mend()
+        for link in self._link_states.values():
+            link.mend()
 
     def lose_reply(
-        self, client: AsyncClient | Client | None = None, call: Call = "acquire", times: int = 1
+        self, client: AsyncClient | Client | None = None, call: CallName = "acquire", times: int = 1
     ) -> None:
         """Drop the responses to upcoming requests, which still take effect.
 
@@ -250,10 +250,10 @@ class Cluster:
         Raises:
             ValueError: The call or the client is unknown.
         """
-        self._lose(client, call, "reply", times)
+        self._schedule_loss(client, call, "reply", times)
 
     def lose_request(
-        self, client: AsyncClient | Client | None = None, call: Call = "acquire", times: int = 1
+        self, client: AsyncClient | Client | None = None, call: CallName = "acquire", times: int = 1
     ) -> None:
         """Drop upcoming requests before they reach the cluster.
 
@@ -265,20 +265,20 @@ class Cluster:
         Raises:
             ValueError: The call or the client is unknown.
         """
-        self._lose(client, call, "request", times)
+        self._schedule_loss(client, call, "request", times)
 
     def mend(self) -> None:
         """Clear all faults: heal partitions, resume clients and cancel scheduled message losses."""
         self._losses.clear()
-        for line in self._lines.values():
-            line.mend()
-            line.clock.go_on()
+        for link in self._link_states.values():
+            link.mend()
+            link.clock.go_on()
 
     # -- inspection
 
     def held(self) -> dict[str, int]:
         """Return the token of each held key; for a shared key, that of its first holder."""
-        locks, _ = self._node.read(lambda machine: machine.locks("", None, _ALL))
+        locks, _ = self._node.read(lambda machine: machine.locks("", None, _HELD_KEYS_MAX))
         return {each.key: each.holders[0].token for each in locks if each.holders}
 
     def waiting(self, key: str) -> int:
@@ -297,10 +297,10 @@ class Cluster:
     def close(self) -> None:
         """Clear all faults and close the blocking clients. Use `async with` to close asynchronous clients too."""
         self.mend()
-        for client in list(self._lines):
+        for client in list(self._link_states):
             if isinstance(client, Client):
                 client.close()
-        self._lines.clear()
+        self._link_states.clear()
 
     def __enter__(self) -> Self:
         return self
@@ -323,47 +323,51 @@ class Cluster:
         traceback: TracebackType | None,
     ) -> None:
         self.mend()
-        for client in list(self._lines):
+        for client in list(self._link_states):
             if isinstance(client, AsyncClient):
                 await client.aclose()
         await asyncio.to_thread(self.close)
 
     def __repr__(self) -> str:
-        return f"<holdfast.testing.Cluster at {self._time.now():g}s clients={len(self._lines)} held={len(self.held())}>"
+        return f"<holdfast.testing.Cluster at {self._time.now():g}s clients={len(self._link_states)} held={len(self.held())}>"
 
     # -- helpers
 
-    def _ports(self, line: Line) -> Ports:
+    def _build_ports(self, link: LinkState) -> Ports:
         number = next(self._numbers)
         ids = itertools.count(1)
         return Ports(
-            clock=line.clock,
+            clock=link.clock,
             draw=lambda: 0.5,
             new_session_id=lambda: f"client-{number:04d}-session-{next(ids):04d}",
             # The table uses the cluster's clock, which is never paused.
-            transport=Link(MemoryTransport(self._node, self._clock), line),
+            transport=FaultInjectingTransport(MemoryTransport(self._node, self._clock), link),
         )
 
     def _wall_ms(self) -> int:
-        return WALL_MS + round((self._time.now() - START) * MS_PER_SECOND)
+        return START_WALL_MS + round((self._time.now() - START_SECONDS) * MS_PER_SECOND)
 
-    def _line(self, client: AsyncClient | Client) -> Line:
-        line = self._lines.get(client)
-        if line is None:
+    def _link_state_of(self, client: AsyncClient | Client) -> LinkState:
+        link = self._link_states.get(client)
+        if link is None:
             raise ValueError(
                 "the client does not belong to this cluster; create it with `Cluster.connect`"
             )
-        return line
+        return link
 
-    def _lose(
-        self, client: AsyncClient | Client | None, call: Call, what: What, times: int
+    def _schedule_loss(
+        self,
+        client: AsyncClient | Client | None,
+        call: CallName,
+        direction: LossDirection,
+        times: int,
     ) -> None:
         if call not in REQUEST_TYPES:
             raise ValueError(f"call must be one of {', '.join(REQUEST_TYPES)}; not {call!r}")
-        line = None if client is None else self._line(client)
-        self._losses += [Loss(REQUEST_TYPES[call], what, line)] * times
+        link = None if client is None else self._link_state_of(client)
+        self._losses += [ScheduledLoss(REQUEST_TYPES[call], direction, link)] * times
 
-    def _instants(self, seconds: float) -> Iterable[float]:
+    def _timer_steps(self, seconds: float) -> Iterable[float]:
         """Yield the time of each timer within `seconds`, then the end time.
 
         Timers are looked up lazily, because the tasks of one step may set new ones.
@@ -371,32 +375,32 @@ class Cluster:
         if not seconds >= 0:
             raise ValueError(f"cannot advance time by {seconds!r} s; pass 0 or more")
         end = self._time.now() + seconds
-        for _ in range(INSTANTS_MAX):
+        for _ in range(TIMER_STEPS_MAX):
             due = self._time.next_due(end)
             if due is None:
                 yield end
                 return
             yield due
         raise RuntimeError(
-            f"more than {INSTANTS_MAX} timers fired in {seconds:g} s; check for a loop with very short sleeps"
+            f"more than {TIMER_STEPS_MAX} timers fired in {seconds:g} s; check for a loop with very short sleeps"
         )
 
-    def _settle_others(self, own: asyncio.AbstractEventLoop | None) -> None:
+    def _settle_other_loops(self, own: asyncio.AbstractEventLoop | None) -> None:
         for loop in self._time.loops():
             if loop is not own and loop.is_running():
-                asyncio.run_coroutine_threadsafe(_turns(), loop).result(SETTLE_SECONDS)
+                asyncio.run_coroutine_threadsafe(_run_ready_tasks(), loop).result(SETTLE_SECONDS)
 
 
-_ALL: Final = 1_000_000
+_HELD_KEYS_MAX: Final = 1_000_000
 """The maximum number of keys that `Cluster.held` lists."""
 
 
-async def _turns() -> None:
+async def _run_ready_tasks() -> None:
     for _ in range(SETTLE_TURNS):
         await asyncio.sleep(0)
 
 
-def _settings(
+def _build_settings(
     ttl: float,
     owner: str | None,
     timeout: float,

@@ -15,18 +15,18 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody
 
 if TYPE_CHECKING:
-    from holdfast.connection.attempts import Answer, Feed, Stream
+    from holdfast.connection.attempts import Answer, ByteStream, EventFeed
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.testing.clock import VirtualClock
 
-Call = Literal[
+CallName = Literal[
     "open", "renew", "close", "acquire", "release", "cancel", "complete", "checkpoint", "read"
 ]
 
-What = Literal["request", "reply"]
+LossDirection = Literal["request", "reply"]
 
-REQUEST_TYPES: Final[dict[Call, type[Request]]] = {
+REQUEST_TYPES: Final[dict[CallName, type[Request]]] = {
     "open": bodies.OpenBody,
     "renew": RenewBody,
     "close": CloseBody,
@@ -40,163 +40,163 @@ REQUEST_TYPES: Final[dict[Call, type[Request]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class ScheduledLoss:
     """A scheduled drop of the next request of one type, or of its response, on one link or on any."""
 
     request_type: type[Request]
-    what: What
-    line: Line | None
+    direction: LossDirection
+    link: LinkState | None
 
 
 @dataclass(slots=True, eq=False)
-class Line:
+class LinkState:
     """The simulated faults of one client: partition, pause and message losses."""
 
     clock: VirtualClock
     is_cut: bool = False
-    losses: list[Loss] = field(default_factory=list)
+    losses: list[ScheduledLoss] = field(default_factory=list)
     """The scheduled message losses, shared by all clients of a cluster."""
-    _turns: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = field(default_factory=list)
+    _watchers: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = field(default_factory=list)
 
     def cut(self) -> None:
         """Partition the client, dropping messages in both directions, including those in flight."""
         self.is_cut = True
-        self.turn()
+        self.notify_watchers()
 
     def mend(self) -> None:
         """End the client's partition."""
         self.is_cut = False
 
-    def take_loss(self, request_type: type[Request]) -> What | None:
+    def take_loss(self, request_type: type[Request]) -> LossDirection | None:
         """Consume a scheduled loss for this request type, and return which direction to drop, or None."""
         for each in self.losses:
-            if each.request_type is request_type and each.line in (None, self):
+            if each.request_type is request_type and each.link in (None, self):
                 self.losses.remove(each)
-                return each.what
+                return each.direction
         return None
 
     def watch(self) -> asyncio.Event:
         """Return an event of the running loop that is set when the client is partitioned."""
         event = asyncio.Event()
-        self._turns.append((asyncio.get_running_loop(), event))
+        self._watchers.append((asyncio.get_running_loop(), event))
         return event
 
     def unwatch(self, event: asyncio.Event) -> None:
         """Unregister a partition event that `watch` returned."""
-        self._turns = [each for each in self._turns if each[1] is not event]
+        self._watchers = [each for each in self._watchers if each[1] is not event]
 
-    async def carries(self, task: asyncio.Task[Any]) -> bool:
+    async def wait_for_delivery(self, task: asyncio.Task[Any]) -> bool:
         """Wait until the task's result reaches the client; return False if a partition comes first. The task keeps running."""
-        turned = self.watch()
-        turning = asyncio.create_task(turned.wait())
+        partitioned = self.watch()
+        partition_wait = asyncio.create_task(partitioned.wait())
         try:
-            await asyncio.wait({task, turning}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({task, partition_wait}, return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 return False
             await self.clock.sleep_until(self.clock.now())  # blocks while paused
             return not self.is_cut
         finally:
-            turning.cancel()
-            self.unwatch(turned)
+            partition_wait.cancel()
+            self.unwatch(partitioned)
 
-    def turn(self) -> None:
+    def notify_watchers(self) -> None:
         """Set the events of all tasks that watch for a partition."""
-        for loop, event in list(self._turns):
+        for loop, event in list(self._watchers):
             if not loop.is_closed():
                 loop.call_soon_threadsafe(event.set)
 
 
-class Link:
+class FaultInjectingTransport:
     """A transport wrapper that applies a client's simulated faults."""
 
-    def __init__(self, inner: EventTransport, line: Line) -> None:
+    def __init__(self, inner: EventTransport, link: LinkState) -> None:
         self._inner = inner
-        self._line = line
-        self._on_the_way: set[asyncio.Task[Answer]] = set()
+        self._link = link
+        self._in_flight: set[asyncio.Task[Answer]] = set()
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
         """Forward one request, unless a simulated fault drops the request or its response."""
-        line = self._line
-        give_up_at = line.clock.now() + seconds
-        await line.clock.sleep_until(line.clock.now())  # blocks while paused
-        loss = line.take_loss(type(request))
-        if line.is_cut:
-            return await silence(endpoint, line, give_up_at)
+        link = self._link
+        give_up_at = link.clock.now() + seconds
+        await link.clock.sleep_until(link.clock.now())  # blocks while paused
+        loss = link.take_loss(type(request))
+        if link.is_cut:
+            return await simulate_timeout(endpoint, link, give_up_at)
         if loss == "request":
             raise NoAnswer(f"{endpoint}: the request was lost")
-        answering = asyncio.create_task(self._inner.attempt(endpoint, request, seconds=seconds))
+        execution = asyncio.create_task(self._inner.attempt(endpoint, request, seconds=seconds))
         try:
-            has_arrived = await line.carries(answering)
+            has_arrived = await link.wait_for_delivery(execution)
         except asyncio.CancelledError:
-            answering.cancel()
+            execution.cancel()
             raise
         if not has_arrived:
-            if not answering.done():  # the cluster continues with it
-                self._on_the_way.add(answering)
-                answering.add_done_callback(self._forget)
-            return await silence(endpoint, line, give_up_at)
-        answer = answering.result()
+            if not execution.done():  # the cluster continues with it
+                self._in_flight.add(execution)
+                execution.add_done_callback(self._forget)
+            return await simulate_timeout(endpoint, link, give_up_at)
+        response = execution.result()
         if loss == "reply":
             raise NoAnswer(f"{endpoint}: the reply was lost")
-        return answer
+        return response
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> LineFeed:
+    ) -> FaultInjectingFeed:
         """Open an event feed that is subject to the client's simulated faults."""
-        await self._begin(endpoint, seconds)
+        await self._wait_until_reachable(endpoint, seconds)
         feed = await self._inner.open_feed(endpoint, prefix, after, seconds=seconds)
-        return LineFeed(feed, endpoint, self._line)
+        return FaultInjectingFeed(feed, endpoint, self._link)
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> Stream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start an event log export. Faults do not interrupt it once it has started."""
-        await self._begin(endpoint, seconds)
+        await self._wait_until_reachable(endpoint, seconds)
         return await self._inner.open_export(endpoint, after, seconds=seconds)
 
     async def aclose(self) -> None:
         """Cancel the requests still in flight and close the wrapped transport."""
-        for task in self._on_the_way:
+        for task in self._in_flight:
             task.cancel()
         await self._inner.aclose()
 
-    async def _begin(self, endpoint: str, seconds: float) -> None:
+    async def _wait_until_reachable(self, endpoint: str, seconds: float) -> None:
         """Wait while the client is paused, and time out if it is partitioned."""
-        line = self._line
-        give_up_at = line.clock.now() + seconds
-        await line.clock.sleep_until(line.clock.now())
-        if line.is_cut:
-            await silence(endpoint, line, give_up_at)
+        link = self._link
+        give_up_at = link.clock.now() + seconds
+        await link.clock.sleep_until(link.clock.now())
+        if link.is_cut:
+            await simulate_timeout(endpoint, link, give_up_at)
 
     def _forget(self, task: asyncio.Task[Answer]) -> None:
-        self._on_the_way.discard(task)
+        self._in_flight.discard(task)
         if not task.cancelled():
             task.exception()  # retrieve it to avoid asyncio's warning
 
 
-class LineFeed:
+class FaultInjectingFeed:
     """An event feed that goes permanently silent after a partition, so that its watch must reconnect."""
 
-    def __init__(self, inner: Feed, endpoint: str, line: Line) -> None:
+    def __init__(self, inner: EventFeed, endpoint: str, link: LinkState) -> None:
         self.revision: int = inner.revision
         self._inner = inner
         self._endpoint = endpoint
-        self._line = line
+        self._link = link
         self._is_cut_off = False
         self._reading: asyncio.Task[list[Record]] | None = None  # survives a cancelled read
 
     async def read(self, seconds: float) -> list[Record]:
         """Return the next events, or time out if a partition has broken the feed."""
-        line = self._line
-        give_up_at = line.clock.now() + seconds
-        if not (self._is_cut_off or line.is_cut):
+        link = self._link
+        give_up_at = link.clock.now() + seconds
+        if not (self._is_cut_off or link.is_cut):
             reading = self._reading or asyncio.create_task(self._inner.read(seconds))
             self._reading = reading
-            if await line.carries(reading):
+            if await link.wait_for_delivery(reading):
                 self._reading = None
                 self.revision = self._inner.revision
                 return reading.result()
         self._is_cut_off = True
-        return await silence(self._endpoint, line, give_up_at)
+        return await simulate_timeout(self._endpoint, link, give_up_at)
 
     def close(self) -> None:
         """Cancel the running read and close the wrapped feed."""
@@ -205,7 +205,7 @@ class LineFeed:
         self._inner.close()
 
 
-async def silence(endpoint: str, line: Line, give_up_at: float) -> NoReturn:
+async def simulate_timeout(endpoint: str, link: LinkState, give_up_at: float) -> NoReturn:
     """Sleep until the deadline, then raise `NoResponse`."""
-    await line.clock.sleep_until(give_up_at)
+    await link.clock.sleep_until(give_up_at)
     raise NoAnswer(f"{endpoint} did not respond in time")

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
 from holdfast.connection.attempts import Answer, NotSent, Steering, Telling
-from holdfast.connection.http import Endpoints
+from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES, error_status
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields

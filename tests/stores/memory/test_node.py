@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.stores.memory.node import MemoryNode, Timekeeper, Waiting
+from holdfast.stores.memory.node import ExpiryTimer, MemoryNode, QueuedAcquire
 from holdfast.table import (
     Acquire,
     Cancel,
@@ -22,7 +22,7 @@ from holdfast.table import (
     Renewed,
     RenewSession,
 )
-from holdfast.testing.clock import START, VirtualClock, VirtualTime
+from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
 
 if TYPE_CHECKING:
     from holdfast.table import Outcome
@@ -50,8 +50,8 @@ def ask(session: str, *keys: str, number: int | None = 1, wait: float = 0.0) -> 
     return Acquire(keys, session, wait_ms=int(wait * 1000), request_id=number)
 
 
-def waits(outcome: Outcome | Waiting) -> Waiting:
-    assert isinstance(outcome, Waiting)
+def waits(outcome: Outcome | QueuedAcquire) -> QueuedAcquire:
+    assert isinstance(outcome, QueuedAcquire)
     return outcome
 
 
@@ -67,12 +67,12 @@ async def test_a_lease_ends_to_the_moment_and_the_waiter_is_granted(
     opened(node, 10.0, 60.0)
     assert isinstance(node.submit(ask(ONE, "k")), Granted)
     waiting = waits(node.submit(ask(TWO, "k", wait=30.0)))
-    with Timekeeper(node):
+    with ExpiryTimer(node):
         await turns()
-        time.move_to(START + 9.999)
+        time.move_to(START_SECONDS + 9.999)
         await turns()
         assert waiting.outcome is None
-        time.move_to(START + 10.0)
+        time.move_to(START_SECONDS + 10.0)
         outcome = await node.wait(waiting)
     assert isinstance(outcome, Granted)
     assert (outcome.token, outcome.previous) == (2, (Previous(1, "expired"),))
@@ -88,7 +88,7 @@ async def test_waiters_are_granted_in_their_order_at_their_instants(
     gave_up = waits(node.submit(ask(THREE, "k", wait=9.0)))
     second = waits(node.submit(ask(TWO, "k", wait=30.0)))
     third = waits(node.submit(ask(THREE, "k", number=2, wait=30.0)))
-    time.move_to(START + 20.0)
+    time.move_to(START_SECONDS + 20.0)
     assert node.read(lambda machine: [each.token for each in machine.lock("k").holders]) == [3]
     assert isinstance(gave_up.outcome, Refused)
     assert gave_up.outcome.code == "wait_timeout"
@@ -102,9 +102,9 @@ def test_a_renewal_moves_the_end(node: MemoryNode, time: VirtualTime) -> None:
     """Renewed at 9 s, it ends at 19 s; a renewal at the very instant of the end is too late."""
     opened(node, 10.0)
     for instant in (9.0, 18.9, 28.8):
-        time.move_to(START + instant)
+        time.move_to(START_SECONDS + instant)
         assert node.submit(RenewSession(ONE)) == Renewed(10_000)
-    time.move_to(START + 38.8)
+    time.move_to(START_SECONDS + 38.8)
     late = node.submit(RenewSession(ONE))
     assert isinstance(late, Refused)
     assert late.code == "session_expired"
@@ -114,7 +114,7 @@ def test_an_idle_table_does_not_pay_for_the_time_that_has_passed(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """A year in which nobody has anything costs nothing, and shortens no lease that begins behind it."""
-    time.move_to(START + 365 * 24 * 3600.0)
+    time.move_to(START_SECONDS + 365 * 24 * 3600.0)
     opened(node, 10.0)
     time.move_to(time.now() + 9.9)
     assert node.submit(RenewSession(ONE)) == Renewed(10_000)
@@ -132,11 +132,11 @@ def test_a_result_that_is_kept_for_a_month_costs_no_time_either(
     node.submit(Complete(ONE, granted.token, "done", month * 1000))
     applied = []
     node._apply = lambda *a, apply=node._apply: (applied.append(a), apply(*a))[1]  # type: ignore[method-assign]
-    time.move_to(START + month - 1)
+    time.move_to(START_SECONDS + month - 1)
     assert (
         node.read(lambda machine: machine.closures("", None, None, 9)[0][0].remaining_ms) == 1_000
     )
-    time.move_to(START + month)
+    time.move_to(START_SECONDS + month)
     assert node.read(lambda machine: machine.closures("", None, None, 9)) == ([], None)
     assert len(applied) == 2  # the end of the lease, and that of the result
 
@@ -149,13 +149,13 @@ async def test_a_shorter_lease_that_comes_later_wakes_the_timekeeper(
     node.submit(ask(ONE, "long"))
     told = []
     subscription = node.watch(lambda: told.append(node))
-    with Timekeeper(node):
+    with ExpiryTimer(node):
         await turns()
         node.submit(OpenSession(TWO, 2_000))
         node.submit(ask(TWO, "short"))
         assert len(told) == 1
         await turns()
-        time.move_to(START + 2.0)
+        time.move_to(START_SECONDS + 2.0)
         await turns()
         assert len(told) == 2
     node.unwatch(subscription)
@@ -166,13 +166,13 @@ async def test_who_watches_an_idle_table_is_not_woken_by_what_is_over(
 ) -> None:
     """The deadline of a session that was closed is no instant that anybody waits for."""
     opened(node, 10.0)
-    with Timekeeper(node):
+    with ExpiryTimer(node):
         await turns()
-        assert time.next_due(START + 3600) == START + 10.0
+        assert time.next_due(START_SECONDS + 3600) == START_SECONDS + 10.0
         node.submit(CloseSession(ONE))
-        time.move_to(START + 10.0)
+        time.move_to(START_SECONDS + 10.0)
         await turns()
-        assert time.next_due(START + 3600) is None
+        assert time.next_due(START_SECONDS + 3600) is None
 
 
 async def test_a_caller_that_goes_away_leaves_nothing(node: MemoryNode) -> None:

@@ -17,13 +17,13 @@ from holdfast.stores.fence_recovery import next_fence
 if TYPE_CHECKING:
     from pathlib import Path
 
-RESERVED_MAX: Final = 10_000
+TOKEN_BATCH_MAX: Final = 10_000
 """The maximum number of tokens reserved with one disk sync.
 
 This is about one second of a busy process, and equals the rate at which clock-derived tokens advance.
 """
 
-RESERVED_FIRST: Final = 100
+TOKEN_BATCH_INITIAL: Final = 100
 """The size of the first token reservation; each later one doubles.
 
 Clock-derived tokens advance this far in 10 ms, less than a process needs to start, so rapid restarts never outrun the
@@ -41,11 +41,11 @@ class CounterFile:
     def __init__(self, path: Path, wall_ms: int) -> None:
         self._path: Final = path
         self._reserved = 0
-        self._more = RESERVED_FIRST
+        self._batch_size = TOKEN_BATCH_INITIAL
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
-                self.last: Final = next_fence(self._take(), wall_ms) - 1
+                self.last: Final = next_fence(self._lock_and_read(), wall_ms) - 1
                 """The highest token that earlier processes may have issued."""
                 self.end: Final = self.reserve(self.last)
             except BaseException:
@@ -56,21 +56,21 @@ class CounterFile:
 
     def reserve(self, needed: int) -> int:
         """Durably reserve a batch of tokens beyond `needed` and return the highest; may raise `OSError`."""
-        reserved = needed + self._more
-        self._more = min(2 * self._more, RESERVED_MAX)
-        _write(self._file, reserved)
-        _sync_folder(self._path)
+        reserved = needed + self._batch_size
+        self._batch_size = min(2 * self._batch_size, TOKEN_BATCH_MAX)
+        _write_counter(self._file, reserved)
+        _sync_directory(self._path)
         self._reserved = reserved
         return reserved
 
-    def why_lost(self) -> str | None:
+    def ownership_loss_reason(self) -> str | None:
         """Return why this process no longer owns the counter file, or None. A deleted file is recreated."""
         try:
             if os.path.samestat(self._path.stat(), os.fstat(self._file)):
                 return None
         except FileNotFoundError:
             try:
-                self._put_back()
+                self._recreate()
             except FileExistsError:  # another process was faster
                 pass
             except OSError as error:
@@ -83,7 +83,7 @@ class CounterFile:
         """Close the counter file. In a forked child, the parent keeps its file lock."""
         os.close(self._file)
 
-    def _take(self) -> int:
+    def _lock_and_read(self) -> int:
         """Lock the file and return the highest token that may have been issued."""
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -100,32 +100,32 @@ class CounterFile:
         number = int(text or 0)
         return number << INCARNATION_BITS if number < INCARNATIONS_MAX else number
 
-    def _put_back(self) -> None:
+    def _recreate(self) -> None:
         """Recreate the deleted file, locking and writing it before it becomes visible; may raise `OSError`."""
-        beside = self._path.with_name(f"{self._path.name}.{os.getpid()}")
-        file = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        temporary = self._path.with_name(f"{self._path.name}.{os.getpid()}")
+        file = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _write(file, self._reserved)
-            os.link(beside, self._path)
-            _sync_folder(self._path)
+            _write_counter(file, self._reserved)
+            os.link(temporary, self._path)
+            _sync_directory(self._path)
         except BaseException:
             os.close(file)
             raise
         finally:
-            beside.unlink()
+            temporary.unlink()
         os.close(self._file)
         self._file = file
 
 
-def _write(file: int, number: int) -> None:
+def _write_counter(file: int, number: int) -> None:
     # In place: the number only grows, and its new text is never shorter, so a torn write cannot make it smaller than it was
     # by more than its last digits; the padding keeps it in one sector, which disks write whole.
     os.pwrite(file, f"{number:020d}\n".encode(), 0)
     os.fsync(file)
 
 
-def _sync_folder(path: Path) -> None:
+def _sync_directory(path: Path) -> None:
     """Sync the parent directory, so that a newly created file survives a crash."""
     folder = os.open(path.parent, os.O_RDONLY)
     try:

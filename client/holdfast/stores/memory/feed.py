@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.results.records import Record
-    from holdfast.stores.memory.node import MemoryNode, Timekeeper
+    from holdfast.stores.memory.node import ExpiryTimer, MemoryNode
     from holdfast.table import Machine
-    from holdfast.table.event_log import Record as TrailRecord
+    from holdfast.table.event_log import Record as LogRecord
 
 RECORDS_PER_STEP_MAX: Final = 256
 """The maximum number of events read while the table is locked; about two milliseconds of work."""
@@ -31,21 +31,21 @@ RECORDS_PER_STEP_MAX: Final = 256
 class MemoryFeed:
     """An event feed that reads the in-process event log. It never times out."""
 
-    def __init__(self, node: MemoryNode, keeper: Timekeeper, prefix: str, after: int) -> None:
+    def __init__(self, node: MemoryNode, keeper: ExpiryTimer, prefix: str, after: int) -> None:
         self.revision: int = after
         self._node = node
         self._keeper = keeper
         self._prefixes = (prefix,)
         self._loop = asyncio.get_running_loop()
-        self._grown = asyncio.Event()
-        self._subscription = node.watch(self._told)
+        self._has_new_events = asyncio.Event()
+        self._subscription = node.watch(self._on_new_events)
 
     async def read(self, seconds: float) -> list[Record]:
         """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
         while True:
-            self._grown.clear()
+            self._has_new_events.clear()
             try:
-                records = self._node.read(self._next)
+                records = self._node.read(self._read_batch)
             except Dropped:
                 first_revision = self._node.read(lambda machine: machine.event_log.first_revision)
                 detail = dropped(first_revision).detail
@@ -55,31 +55,31 @@ class MemoryFeed:
                 self.revision = records[-1].revision
                 return [record_of(msgspec.to_builtins(each)) for each in events]
             with self._keeper:  # expiries produce events too
-                await self._grown.wait()
+                await self._has_new_events.wait()
 
     def close(self) -> None:
         """Unsubscribe from the lock table's events."""
         self._node.unwatch(self._subscription)
 
-    def _next(self, machine: Machine) -> list[TrailRecord]:
+    def _read_batch(self, machine: Machine) -> list[LogRecord]:
         return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
 
-    def _told(self) -> None:
+    def _on_new_events(self) -> None:
         # A closed loop has no reader to wake.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._grown.set)
+            self._loop.call_soon_threadsafe(self._has_new_events.set)
 
 
 class MemoryStream:
     """A byte stream that yields the chunks of an in-process history export."""
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = chunks
 
     async def read(self, seconds: float) -> bytes:
         """Return the next chunk of the export, or empty bytes at its end."""
         await asyncio.sleep(0)
-        return next(self._pieces, b"")
+        return next(self._chunks, b"")
 
     def close(self) -> None:
         """Do nothing, because an in-process export holds no connection."""

@@ -38,7 +38,7 @@ from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
-NAME: Final = "memory"
+NODE_NAME: Final = "memory"
 """The node name that the memory store reports."""
 TERM: Final = 1
 BOOT: Final = 1
@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Tokens:
+class TokenRange:
     """The tokens that a table may issue: above `last`, up to `end`. `more(token)` extends the range and returns its new end."""
 
     last: int = 0
@@ -57,7 +57,7 @@ class Tokens:
     more: Callable[[int], int] = lambda _: INTEGER_MAX
 
 
-class Waiting:
+class QueuedAcquire:
     """A queued acquire, with the future on which its caller waits for the outcome."""
 
     __slots__ = ("future", "loop", "operation", "outcome", "sequence")
@@ -69,7 +69,7 @@ class Waiting:
         self.loop = asyncio.get_running_loop()
         self.future: asyncio.Future[None] = self.loop.create_future()
 
-    def decided(self, outcome: Outcome) -> None:
+    def set_outcome(self, outcome: Outcome) -> None:
         """Store the outcome and wake the waiting caller. Safe from any thread."""
         self.outcome = outcome
         # A closed loop has no caller to wake. The session's holds expire with its lease.
@@ -84,8 +84,9 @@ class Waiting:
 class MemoryNode:
     """A thread-safe lock table that runs inside the process.
 
-    `clock` times the leases, and `wall_ms` only timestamps the history. While `why_lost` returns a reason, another process
-    may own the same locks, and every operation is refused.
+    `clock` times the leases, and `wall_ms` only timestamps the history.
+    While `ownership_loss_reason` returns a reason, another process may own the same locks,
+    and every operation is refused.
     """
 
     def __init__(
@@ -94,39 +95,39 @@ class MemoryNode:
         *,
         wall_ms: Callable[[], int],
         limits: Limits | None = None,
-        tokens: Tokens | None = None,
-        why_lost: Callable[[], str | None] = lambda: None,
+        tokens: TokenRange | None = None,
+        ownership_loss_reason: Callable[[], str | None] = lambda: None,
     ) -> None:
         self.clock: Final = clock
         self.limits: Final = limits or Limits()
         self._wall_ms = wall_ms
-        self._why_lost = why_lost
-        self._gate = threading.Lock()
+        self._ownership_loss_reason = ownership_loss_reason
+        self._mutex = threading.Lock()
         self._machine = Machine(self.limits)
-        self._tokens = tokens or Tokens()
+        self._tokens = tokens or TokenRange()
         state = self._machine.state
         # Earlier processes issued the tokens up to this one, so their outcomes are unknown.
         state.last_token = state.history.horizon = self._tokens.last
-        self._began = clock.now()
+        self._started_at = clock.now()
         self._counted_ms = 0  # clock time already applied to the table
         self._sequence = 0
-        self._waiting: dict[int, Waiting] = {}
-        self._keepers: dict[object, Callable[[], object]] = {}
+        self._waiting: dict[int, QueuedAcquire] = {}
+        self._deadline_listeners: dict[object, Callable[[], object]] = {}
         self._alarm_ms = -1  # the earliest deadline known to the listeners, in table time
         self._watchers: dict[object, Callable[[], object]] = {}
         self._apply(0)  # the table ignores the elapsed time of a term's first entry
 
     # -- callers
 
-    def submit(self, operation: Operation) -> Outcome | Waiting:
+    def submit(self, operation: Operation) -> Outcome | QueuedAcquire:
         """Apply an operation and return its outcome, or a `QueuedAcquire` for `wait`. Queuing needs a running event loop."""
-        with self._gate:
-            lost = self._why_lost()
+        with self._mutex:
+            lost = self._ownership_loss_reason()
             if lost is not None:
                 return Refused("session_expired", lost, ended="expired")
             return self._submit(operation)
 
-    async def wait(self, waiting: Waiting) -> Outcome:
+    async def wait(self, waiting: QueuedAcquire) -> Outcome:
         """Wait for the outcome of a queued acquire. Cancellation withdraws the acquire."""
         try:
             await waiting.future
@@ -137,22 +138,22 @@ class MemoryNode:
             raise AssertionError("a waiter was woken without an outcome")
         return waiting.outcome
 
-    def read(self, look: Callable[[Machine], T]) -> T:
+    def read(self, query: Callable[[Machine], T]) -> T:
         """Run a query on the lock table under the mutex. The query must not change the table or keep references into it."""
-        with self._gate:
-            self._let_time_pass()
-            return look(self._machine)
+        with self._mutex:
+            self._advance_time()
+            return query(self._machine)
 
     def raise_floor(self, floor: int) -> None:
         """Make all future tokens greater than `floor`."""
-        with self._gate:
+        with self._mutex:
             state = self._machine.state
             state.last_token = max(state.last_token, floor)
 
     def expire(self, session: str) -> None:
         """Expire a session's lease immediately, for tests; raise `KeyError` if the session is not open."""
-        with self._gate:
-            self._let_time_pass()
+        with self._mutex:
+            self._advance_time()
             state = self._machine.state
             ending = state.sessions[session]
             ending.deadline_ms = state.cluster_time_ms
@@ -161,72 +162,72 @@ class MemoryNode:
 
     # -- listeners
 
-    def watch(self, told: Callable[[], object]) -> object:
+    def watch(self, callback: Callable[[], object]) -> object:
         """Register a callback for new events and return a handle for `unwatch`.
 
         The callback runs on any thread, with the table locked.
         """
-        with self._gate:
-            number = object()
-            self._watchers[number] = told
-            return number
+        with self._mutex:
+            handle = object()
+            self._watchers[handle] = callback
+            return handle
 
-    def unwatch(self, number: object) -> None:
+    def unwatch(self, handle: object) -> None:
         """Remove an event callback by its handle."""
-        with self._gate:
-            self._watchers.pop(number, None)
+        with self._mutex:
+            self._watchers.pop(handle, None)
 
-    def keep_time(self, wake: Callable[[], object]) -> object:
+    def add_deadline_listener(self, wake: Callable[[], object]) -> object:
         """Register a callback for when the next deadline moves earlier, and return its handle.
 
         The callback runs on any thread, with the table locked.
         """
-        with self._gate:
-            number = object()
-            self._keepers[number] = wake
-            return number
+        with self._mutex:
+            handle = object()
+            self._deadline_listeners[handle] = wake
+            return handle
 
-    def keep_no_time(self, number: object) -> None:
+    def remove_deadline_listener(self, handle: object) -> None:
         """Remove a deadline callback by its handle."""
-        with self._gate:
-            self._keepers.pop(number, None)
-            if not self._keepers:
+        with self._mutex:
+            self._deadline_listeners.pop(handle, None)
+            if not self._deadline_listeners:
                 self._alarm_ms = -1
 
     def next_deadline(self) -> float:
         """Return the clock time of the next possible expiry, or infinity if there is none."""
-        with self._gate:
-            self._let_time_pass()
-            due_ms = self._due_ms()
+        with self._mutex:
+            self._advance_time()
+            due_ms = self._next_deadline_ms()
             if due_ms is None:
                 self._alarm_ms = INTEGER_MAX
                 return math.inf
             self._alarm_ms = due_ms
             since_ms = self._counted_ms - self._machine.cluster_time_ms
-            return self._began + (due_ms + since_ms) / MS_PER_SECOND
+            return self._started_at + (due_ms + since_ms) / MS_PER_SECOND
 
     # -- called with the mutex held
 
-    def _submit(self, operation: Operation) -> Outcome | Waiting:
+    def _submit(self, operation: Operation) -> Outcome | QueuedAcquire:
         state = self._machine.state
         # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
         needed = state.last_token + len(state.waiters) + 2
         if needed > self._tokens.end:
             self._tokens.end = self._tokens.more(needed)
         self._sequence = sequence = self._sequence + 1
-        self._let_time_pass()
+        self._advance_time()
         outcome = self._apply(0, operation)
         if outcome is None:
             raise AssertionError("the lock table returned no outcome for a submitted operation")
         if type(outcome) is not Queued:
             return outcome
-        waiting = self._waiting[sequence] = Waiting(sequence, operation)
+        waiting = self._waiting[sequence] = QueuedAcquire(sequence, operation)
         return waiting
 
     def _apply(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""
         machine, sequence = self._machine, self._sequence
-        operations = () if operation is None else ((Origin(NAME, BOOT, sequence), operation),)
+        operations = () if operation is None else ((Origin(NODE_NAME, BOOT, sequence), operation),)
         last_revision = machine.event_log.last_revision
         own: Outcome | None = None
         entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST)
@@ -234,27 +235,27 @@ class MemoryNode:
             if operation is not None and origin.sequence == sequence:
                 own = outcome
             elif (waiting := self._waiting.pop(origin.sequence, None)) is not None:
-                waiting.decided(outcome)
+                waiting.set_outcome(outcome)
         if self._watchers and machine.event_log.last_revision != last_revision:
-            for told in self._watchers.values():
-                told()
-        if self._keepers:
-            due_ms = self._due_ms()
+            for callback in self._watchers.values():
+                callback()
+        if self._deadline_listeners:
+            due_ms = self._next_deadline_ms()
             if due_ms is not None and due_ms < self._alarm_ms:
                 self._alarm_ms = due_ms
-                for wake in self._keepers.values():
+                for wake in self._deadline_listeners.values():
                     wake()
         return own
 
-    def _let_time_pass(self) -> None:
+    def _advance_time(self) -> None:
         """Advance the table to the current time, one deadline at a time."""
-        passed_ms = (self.clock.now() - self._began) * MS_PER_SECOND + MICROSECOND_IN_MS
+        passed_ms = (self.clock.now() - self._started_at) * MS_PER_SECOND + MICROSECOND_IN_MS
         left_ms = int(passed_ms) - self._counted_ms
         if left_ms <= 0:
             return
         self._counted_ms += left_ms
         state = self._machine.state
-        while (due_ms := self._due_ms()) is not None:
+        while (due_ms := self._next_deadline_ms()) is not None:
             until_due_ms = max(1, due_ms - state.cluster_time_ms)
             if left_ms < until_due_ms:
                 state.cluster_time_ms += left_ms
@@ -264,46 +265,48 @@ class MemoryNode:
             self._apply(1)
             left_ms -= until_due_ms
 
-    def _due_ms(self) -> int | None:
+    def _next_deadline_ms(self) -> int | None:
         """Return the next deadline in table time, or None. Table time stands still without deadlines."""
         machine = self._machine
         return machine.next_deadline_ms if machine.has_deadlines else None
 
-    def _abandon(self, waiting: Waiting) -> None:
+    def _abandon(self, waiting: QueuedAcquire) -> None:
         """Withdraw a cancelled caller's acquire, or release its unseen grant if it has no request id."""
-        with self._gate:
+        with self._mutex:
             if self._waiting.pop(waiting.sequence, None) is not None:
-                self._submit(Withdraw(NAME, BOOT, waiting.sequence))
+                self._submit(Withdraw(NODE_NAME, BOOT, waiting.sequence))
                 return
             outcome, operation = waiting.outcome, waiting.operation
-            is_named = isinstance(operation, Acquire) and operation.request_id is not None
-            if isinstance(outcome, Granted) and not is_named:
+            has_request_id = isinstance(operation, Acquire) and operation.request_id is not None
+            if isinstance(outcome, Granted) and not has_request_id:
                 self._submit(ReleaseWithOutcome(outcome.session, outcome.token, "unused"))
 
 
-class Timekeeper:
+class ExpiryTimer:
     """A context manager that expires leases and waits on time while callers of one event loop are inside it."""
 
     def __init__(self, node: MemoryNode) -> None:
         self._node = node
-        self._inside = 0
+        self._waiter_count = 0
         self._task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
-        self._inside += 1
+        self._waiter_count += 1
         if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._keep(), name="holdfast: time")
+            self._task = asyncio.get_running_loop().create_task(
+                self._run_timer(), name="holdfast: time"
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._inside -= 1  # the task lives until the next deadline, for the next waiter
+        self._waiter_count -= 1  # the task lives until the next deadline, for the next waiter
 
     def stop(self) -> None:
         """Cancel the background task that advances the table's time."""
         if self._task is not None:
             self._task.cancel()
 
-    async def _keep(self) -> None:
+    async def _run_timer(self) -> None:
         loop, earlier = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
@@ -311,10 +314,10 @@ class Timekeeper:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(earlier.set)
 
-        number = self._node.keep_time(wake)
+        handle = self._node.add_deadline_listener(wake)
         try:
-            while self._inside:
+            while self._waiter_count:
                 earlier.clear()
                 await event_or_time(earlier, self._node.clock, self._node.next_deadline())
         finally:
-            self._node.keep_no_time(number)
+            self._node.remove_deadline_listener(handle)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.counter_file import CounterFile
-from holdfast.stores.memory.node import MemoryNode, Tokens
+from holdfast.stores.memory.node import MemoryNode, TokenRange
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.store_address import memory_file
 
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class MemoryTable:
     """The lock table and the optional counter file of one `memory://` address."""
 
     node: MemoryNode
     file: CounterFile | None = None
 
 
-_tables: dict[str, Table] = {}
-_opening = threading.Lock()
+_tables: dict[str, MemoryTable] = {}
+_tables_mutex = threading.Lock()
 
 
 def open_memory(address: StoreAddress, clock: Clock) -> MemoryTransport:
@@ -49,19 +49,24 @@ def node_of(url: str) -> MemoryNode:
     """Return the lock table at a `memory://` URL, creating it on first use; raise `ValueError` if its file is unusable."""
     path = memory_file(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
-    with _opening:
+    with _tables_mutex:
         found = _tables.get(name)
         if found is None:
             file = None if path is None else CounterFile(path.resolve(), _wall_ms())
-            found = _tables[name] = Table(_node(file), file)
+            found = _tables[name] = MemoryTable(_create_node(file), file)
         return found.node
 
 
-def _node(file: CounterFile | None) -> MemoryNode:
+def _create_node(file: CounterFile | None) -> MemoryNode:
     if file is None:
         return MemoryNode(BootClock(), wall_ms=_wall_ms)
-    tokens = Tokens(file.last, file.end, file.reserve)
-    return MemoryNode(BootClock(), wall_ms=_wall_ms, tokens=tokens, why_lost=file.why_lost)
+    tokens = TokenRange(file.last, file.end, file.reserve)
+    return MemoryNode(
+        BootClock(),
+        wall_ms=_wall_ms,
+        tokens=tokens,
+        ownership_loss_reason=file.ownership_loss_reason,
+    )
 
 
 def _wall_ms() -> int:
@@ -69,14 +74,14 @@ def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _forget_parent() -> None:
+def _reset_after_fork() -> None:
     """Drop the parent's tables in a forked child. Closing the child's descriptors keeps the parent's file locks."""
-    global _opening  # noqa: PLW0603 - it may have been held by a thread that is not here
-    _opening = threading.Lock()
+    global _tables_mutex  # noqa: PLW0603 - it may have been held by a thread that is not here
+    _tables_mutex = threading.Lock()
     for each in _tables.values():
         if each.file is not None:
             each.file.close()
     _tables.clear()
 
 
-os.register_at_fork(after_in_child=_forget_parent)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.connection.attempts import Answer, NoAnswer
-from holdfast.connection.requester import refusal
+from holdfast.connection.requester import error_from_response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.calls import (
@@ -32,8 +32,8 @@ from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.watching import begin_after, dropped
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import MemoryFeed, MemoryStream
-from holdfast.stores.memory.node import NAME, MemoryNode, Timekeeper, Waiting
-from holdfast.stores.transport import cluster_body, problem_response
+from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
+from holdfast.stores.transport import problem_response, single_node_status
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class MemoryTransport:
     def __init__(self, node: MemoryNode, clock: Clock) -> None:
         self._node = node
         self._clock = clock
-        self._keeper = Timekeeper(node)
+        self._expiry_timer = ExpiryTimer(node)
         self._is_closed = False
 
     async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
@@ -66,7 +66,9 @@ class MemoryTransport:
         try:
             request = check_field_types(request)
             call = CALLS_BY_TYPE.get(type(request))
-            body = await (self._act(call, request, seconds) if call else self._look(request))
+            body = await (
+                self._execute_write(call, request, seconds) if call else self._execute_read(request)
+            )
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
@@ -80,7 +82,7 @@ class MemoryTransport:
         begin = self._read_or_refuse(
             endpoint, lambda machine: begin_after(machine.event_log, after)
         )
-        return MemoryFeed(self._node, self._keeper, prefix, begin)
+        return MemoryFeed(self._node, self._expiry_timer, prefix, begin)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> MemoryStream:
         """Start exporting the table's event log after a revision."""
@@ -91,12 +93,14 @@ class MemoryTransport:
         try:
             return self._node.read(query)
         except Problem as problem:
-            raise refusal(problem_response(problem, self._clock.now(), endpoint)) from None
+            raise error_from_response(
+                problem_response(problem, self._clock.now(), endpoint)
+            ) from None
 
     async def aclose(self) -> None:
         """Close this transport. The lock table lives on for other clients."""
         self._is_closed = True
-        self._keeper.stop()
+        self._expiry_timer.stop()
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -104,25 +108,25 @@ class MemoryTransport:
 
     # -- request execution
 
-    async def _act(self, call: Call, request: Request, seconds: float) -> msgspec.Struct:
+    async def _execute_write(self, call: Call, request: Request, seconds: float) -> msgspec.Struct:
         """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
-        outcome = node.submit(call.operation(request, _new_session, node.limits))
-        if isinstance(outcome, Waiting):
+        outcome = node.submit(call.operation(request, _new_session_id, node.limits))
+        if isinstance(outcome, QueuedAcquire):
             async with self._clock.timeout(seconds):
-                with self._keeper:
+                with self._expiry_timer:
                     outcome = await node.wait(outcome)
         if isinstance(outcome, call.success):
             return call.answer(outcome)
         raise problem_of(outcome, session_ref)
 
-    async def _look(self, request: Request) -> msgspec.Struct | dict[str, Any]:
+    async def _execute_read(self, request: Request) -> msgspec.Struct | dict[str, Any]:
         """Execute a read-only request; may raise `Problem`."""
         if isinstance(request, bodies.HistoryBody):
-            return await self._history(request)
+            return await self._read_history(request)
         return self._node.read(partial(_query_table, request))
 
-    async def _history(self, body: bodies.HistoryBody) -> HistoryPage:
+    async def _read_history(self, body: bodies.HistoryBody) -> HistoryPage:
         read = operations.read_history(body, wire.LIST_LIMIT_MAX)
         search = HistorySearch(read)
         while not self._node.read(lambda machine: search.step(machine.event_log)):  # noqa: ASYNC110
@@ -134,7 +138,7 @@ class MemoryTransport:
         return HistoryPage(read.key, records, search.following, first, last)
 
 
-def _state(lock: LockView) -> views.LockState:
+def _lock_view(lock: LockView) -> views.LockState:
     return views.lock_state(lock, session_ref, WAITERS_SHOWN_MAX)
 
 
@@ -143,9 +147,9 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
         case bodies.ReadBody():
             read = operations.read(request, wire.LIST_LIMIT_MAX)
             if isinstance(read, operations.ReadOne):
-                return _state(machine.lock(read.key))
+                return _lock_view(machine.lock(read.key))
             locks, following = machine.locks(read.prefix, read.after, read.limit)
-            return views.LockPage([_state(each) for each in locks], following)
+            return views.LockPage([_lock_view(each) for each in locks], following)
         case bodies.ClosedReadBody():
             page = operations.read_closed(request, wire.LIST_LIMIT_MAX)
             closed, following = machine.closures(page.prefix, page.by, page.after, page.limit)
@@ -154,7 +158,7 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             explanation = machine.explain(operations.explain(request))
             return explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
         case StatusBody():
-            return cluster_body(NAME, machine.cluster_time_ms)
+            return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")
 
 
@@ -162,8 +166,8 @@ def _export(machine: Machine, after: int) -> Iterator[bytes]:
     event_log = machine.event_log
     if 0 < after < event_log.first_revision - 1:
         raise dropped(event_log.first_revision)
-    return export(event_log, NAME, after)
+    return export(event_log, NODE_NAME, after)
 
 
-def _new_session() -> str:
+def _new_session_id() -> str:
     return secrets.token_hex(SESSION_ID_BYTES)

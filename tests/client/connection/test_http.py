@@ -9,7 +9,8 @@ import pytest
 
 import holdfast
 from holdfast.connection.attempts import NoAnswer, NotSent
-from holdfast.connection.http import Endpoints, HttpTransport, parse_endpoints
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.http import HttpTransport, parse_endpoints
 from holdfast.protocol.requests import StatusBody
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ async def test_an_answer_that_is_not_ours_is_no_answer(
     """A proxy's page, a wrong shape, an endless body: the outcome is not known from that."""
     from aiohttp import web
 
-    monkeypatch.setattr("holdfast.connection.http.ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr("holdfast.connection.http.RESPONSE_BYTES_MAX", 100)
     raw = {
         "text": web.Response(text="<html>"),
         "list": web.json_response([1]),

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from holdfast.connection.attempts import Answer
-from holdfast.sessions.lease_keeper import RETRY_FRACTION, try_elsewhere
+from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
 
 
 async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
@@ -15,7 +15,7 @@ async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     failed: list[str] = []
     requester = SimpleNamespace(clock=clock, endpoints=SimpleNamespace(failed=failed.append))
     answer = Answer({}, 0.0, "n1", "limit_reached")
-    trying = asyncio.create_task(try_elsewhere(cast("Any", requester), answer, 10.0))
+    trying = asyncio.create_task(fail_over_and_back_off(cast("Any", requester), answer, 10.0))
     await asyncio.sleep(0)
     assert failed == ["n1"]
     clock.advance(10.0 * RETRY_FRACTION - 0.1)

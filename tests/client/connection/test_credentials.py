@@ -133,7 +133,7 @@ async def test_a_certificate_that_is_not_taken_is_named(
         "other.pem": trustme.CA().issue_cert("worker.example"),
         "old.pem": ca.issue_cert("w", not_before=long_ago - timedelta(1), not_after=long_ago),
     }
-    expected = {"other.pem": "signed by whom the nodes trust", "old.pem": "until 2020-01-31 12:00"}
+    expected = {"other.pem": "the nodes trust its issuer", "old.pem": "until 2020-01-31 12:00"}
     for name, leaf in wrong.items():
         leaf.private_key_and_cert_chain_pem.write_to_path(tmp_path / name)
         tls = holdfast.tls_context(
@@ -144,7 +144,9 @@ async def test_a_certificate_that_is_not_taken_is_named(
                 await hf.acquire_lock("k")
     tls = holdfast.tls_context(ca_file=files["HOLDFAST_CA_FILE"])
     async with holdfast.connect(endpoint, tls=tls, stream=stream) as hf:
-        with pytest.raises(holdfast.Unreachable, match="none is shown; give `certificate_file`"):
+        with pytest.raises(
+            holdfast.Unreachable, match="no certificate was presented; pass `certificate_file`"
+        ):
             await hf.acquire_lock("k")
     assert told == []
 
@@ -167,8 +169,8 @@ def test_nothing_is_shown_where_nothing_is_named() -> None:
         ({"HOLDFAST_BEARER_FILE": None, "HOLDFAST_BEARER": "a\nb"}, "invalid in an HTTP header"),
         ({"HOLDFAST_BEARER_FILE": None, "HOLDFAST_BEARER": " "}, "is empty"),
         ({"HOLDFAST_BEARER_FILE": "/none"}, "'/none' cannot be read: No such file"),
-        ({"HOLDFAST_CA_FILE": "/none"}, "'/none' is no file of CA certificates"),
-        ({"HOLDFAST_CA_FILE": "{key}"}, "is no file of CA certificates"),
+        ({"HOLDFAST_CA_FILE": "/none"}, "'/none' is not a valid CA certificate file"),
+        ({"HOLDFAST_CA_FILE": "{key}"}, "is not a valid CA certificate file"),
         ({"HOLDFAST_CERTIFICATE_FILE": None}, "without a certificate file"),
         ({"HOLDFAST_CERTIFICATE_FILE": "/none"}, "'/none' with the key"),
         ({"HOLDFAST_KEY_FILE": "{ca}"}, "cannot be used"),

@@ -72,7 +72,7 @@ def test_a_hold_stays_with_its_process(threaded_cluster: Any) -> None:
         lock = hf.lock("k")
         with lock as grant:
             for each in (lock, grant):
-                with pytest.raises(TypeError, match=r"hand on `grant\.fence`"):
+                with pytest.raises(TypeError, match=r"pass `grant\.fence`"):
                     pickle.dumps(each)
             assert there_and_back(grant.fence) == grant.fence
         assert there_and_back(lock)._keys == ("k",)

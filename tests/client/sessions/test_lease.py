@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.connection.retry import Failure, Policy, decide
-from holdfast.sessions.lease import Bound, Lease, Phase, RequestIds, deadline_after
+from holdfast.connection.retry import FailureKind, RetryPolicy, next_retry_delay
+from holdfast.sessions.lease import HoldTimeLimit, Lease, LeasePhase, RequestIds, deadline_after
 
 
 def test_the_deadline_counts_from_the_send_less_a_margin() -> None:
@@ -35,18 +35,18 @@ def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
     lease = Lease.opened(9.0, sent_at=0.0, remaining=9.0)
     assert lease.deadline == pytest.approx(8.9)
     assert lease.renew_at() == pytest.approx(3.0)
-    assert lease.phase(5.8) is Phase.GOOD
-    assert lease.phase(5.95) is Phase.AT_RISK
-    assert lease.phase(8.9) is Phase.ENDED
+    assert lease.phase(5.8) is LeasePhase.GOOD
+    assert lease.phase(5.95) is LeasePhase.AT_RISK
+    assert lease.phase(8.9) is LeasePhase.ENDED
     assert lease.remaining(100.0) == 0.0
 
 
 def test_a_late_answer_never_shortens_a_lease() -> None:
     """An older request that is acknowledged after a younger one changes nothing."""
     lease = Lease.opened(10.0, sent_at=0.0, remaining=10.0)
-    lease.renewed(5.0, 10.0)
+    lease.record_renewal(5.0, 10.0)
     deadline = lease.deadline
-    lease.renewed(3.0, 10.0)
+    lease.record_renewal(3.0, 10.0)
     lease.seen(1.0, 2.0)
     assert (lease.deadline, lease.renewed_at) == (deadline, 5.0)
 
@@ -58,11 +58,11 @@ def test_ids_count_up_and_settle_in_order() -> None:
     assert ids.settled == 0
     ids.settle(2)
     ids.settle(4)
-    assert (ids.settled, ids.spread) == (0, 4)
+    assert (ids.settled, ids.retained_count) == (0, 4)
     ids.settle(1)
     assert ids.settled == 2
     ids.settle(3)
-    assert (ids.settled, ids.spread) == (4, 0)
+    assert (ids.settled, ids.retained_count) == (4, 0)
 
 
 @given(st.lists(st.integers(0, 9)))
@@ -80,37 +80,37 @@ def test_the_mark_is_the_definition(order: list[int]) -> None:
         assert ids.settled == ids.last or ids.settled + 1 not in done
 
 
-def ask(failure: Failure, attempts: int, **changes: float) -> float | None:
+def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
     at = {"now": 0.0, "give_up_at": 10.0, "draw": 0.5, "retry_after": 0.0} | changes
-    return decide(Policy(), failure=failure, attempts=attempts, endpoints=3, **at)
+    return next_retry_delay(RetryPolicy(), failure=failure, attempts=attempts, endpoints=3, **at)
 
 
 def test_untried_endpoints_come_without_a_pause() -> None:
     """A dead endpoint costs no backoff as long as another one was not tried; a refusal for lack of a leader does."""
-    assert ask(Failure.NOT_SENT, 1) == 0.0
-    assert ask(Failure.UNKNOWN, 2) == 0.0
-    assert ask(Failure.NOT_SENT, 3)
-    assert ask(Failure.REFUSED, 1)
+    assert ask(FailureKind.NOT_SENT, 1) == 0.0
+    assert ask(FailureKind.UNKNOWN, 2) == 0.0
+    assert ask(FailureKind.NOT_SENT, 3)
+    assert ask(FailureKind.REFUSED, 1)
 
 
 def test_the_pause_grows_up_to_a_ceiling_and_has_jitter() -> None:
     """Exponential, between half and all of the ceiling, never longer than a second on its own."""
-    pauses = [ask(Failure.REFUSED, attempts, draw=0.999) for attempts in range(1, 12)]
+    pauses = [ask(FailureKind.REFUSED, attempts, draw=0.999) for attempts in range(1, 12)]
     assert pauses == sorted(p for p in pauses if p is not None)
     assert pauses[-1] == pytest.approx(1.0, abs=0.01)
-    assert ask(Failure.REFUSED, 11, draw=0.0) == pytest.approx(0.5)
+    assert ask(FailureKind.REFUSED, 11, draw=0.0) == pytest.approx(0.5)
 
 
 def test_the_node_may_ask_for_a_longer_pause() -> None:
     """`retry_after_ms` counts when it is longer than our own pause."""
-    assert ask(Failure.REFUSED, 1, retry_after=3.0) == 3.0
+    assert ask(FailureKind.REFUSED, 1, retry_after=3.0) == 3.0
 
 
 def test_it_ends_with_the_time_or_the_attempts() -> None:
     """No attempt after the budget, none that could only start after it, and never endlessly many."""
-    assert ask(Failure.NOT_SENT, 1, now=10.0) is None
-    assert ask(Failure.REFUSED, 1, now=9.99) is None
-    assert ask(Failure.NOT_SENT, 10_000) is None
+    assert ask(FailureKind.NOT_SENT, 1, now=10.0) is None
+    assert ask(FailureKind.REFUSED, 1, now=9.99) is None
+    assert ask(FailureKind.NOT_SENT, 10_000) is None
 
 
 def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_session() -> None:
@@ -120,23 +120,23 @@ def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_sess
     lease.seen(2.0, 8.0)
     assert (lease.deadline, lease.renewed_at) == (deadline_after(2.0, 8.0), 0.0)
     assert lease.renewals_failed == 3
-    lease.renewed(4.0, 8.0)
+    lease.record_renewal(4.0, 8.0)
     assert (lease.deadline, lease.renewed_at) == (deadline_after(4.0, 8.0), 4.0)
     assert lease.renewals_failed == 0
     assert lease.remaining(5.0) == lease.deadline - 5.0
-    for at, phase in ((lease.risk_at(), Phase.AT_RISK), (lease.deadline, Phase.ENDED)):
+    for at, phase in ((lease.risk_at(), LeasePhase.AT_RISK), (lease.deadline, LeasePhase.ENDED)):
         assert lease.phase(at) is phase
         assert lease.phase(at - 0.001) is not phase
 
 
 def test_a_bound_ends_with_whatever_comes_first() -> None:
     """The whole time, which nothing moves, or the time without progress."""
-    bound = Bound(100.0, max_hold=60.0, progress_within=9.0)
+    bound = HoldTimeLimit(100.0, max_hold=60.0, progress_within=9.0)
     assert (bound.ends_at(), bound.risk_at(30.0)) == (109.0, 106.0)
-    bound.progressed(155.0)
+    bound.record_progress(155.0)
     assert (bound.ends_at(), bound.risk_at(30.0), bound.risk_at(6.0)) == (160.0, 157.0, 158.0)
-    assert [bound.is_out_of_time(at) for at in (159.9, 160.0)] == [False, True]
-    assert Bound(100.0).ends_at() == float("inf")
+    assert [bound.has_exceeded_max_hold(at) for at in (159.9, 160.0)] == [False, True]
+    assert HoldTimeLimit(100.0).ends_at() == float("inf")
 
 
 def test_an_id_is_open_until_it_is_settled() -> None:

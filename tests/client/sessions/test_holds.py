@@ -11,7 +11,7 @@ from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, Hooks
 from holdfast.options import DEFAULTS, LockOptions
 from holdfast.sessions.caller_requests import ask
-from holdfast.sessions.holds import LOST_REMEMBERED_MAX, NAMED_MAX, NOT_HELD, Holds, some_of
+from holdfast.sessions.holds import LOGGED_LOCKS_MAX, LOST_REMEMBERED_MAX, NOT_HELD, Holds, some_of
 from holdfast.sessions.lease import Lease
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
@@ -47,7 +47,7 @@ class Books(Holds):
         )  # fmt: skip
         self.add(made)
         if plain:
-            self.mark_plain(made)
+            self.mark_manual(made)
         return made
 
 
@@ -70,9 +70,9 @@ def test_only_plain_grants_that_are_valid_are_listed() -> None:
     books = Books()
     plain, block = books.grant("a"), books.grant("b", plain=False)
     assert books.plain_grants() == [plain]
-    assert books.are_plain([plain.token])
-    assert not books.are_plain([plain.token, block.token])
-    assert books.are_plain([])
+    assert books.are_manual([plain.token])
+    assert not books.are_manual([plain.token, block.token])
+    assert books.are_manual([])
     books.clock.time = 10.0
     assert books.plain_grants() == []
 
@@ -94,7 +94,7 @@ class TestWhatIsReleased:
         assert books.plain("k", ME) is None
         assert books.to_release("k", ME) is theirs
         books.grant("k", holder=OTHER, mode="shared")
-        assert "thread 'other' got it" in str(books.to_release("k", ME))
+        assert "thread 'other' holds the lock, and the caller's" in str(books.to_release("k", ME))
 
     def test_who_asked_itself_releases_nothing_else(self) -> None:
         """Its own request was refused; or it got a token, on whichever thread."""
@@ -105,15 +105,17 @@ class TestWhatIsReleased:
             ask(books.client, "k").token = token
             return books.to_release("k", ME)
 
-        assert "thread 'other' got it" in str(contextvars.copy_context().run(release, None))
+        assert "thread 'other' holds the lock, and the caller's" in str(
+            contextvars.copy_context().run(release, None)
+        )
         assert contextvars.copy_context().run(release, theirs.token) is theirs
 
     def test_a_block_keeps_its_own(self) -> None:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
-        assert "a block of thread 'other' holds it" in str(books.to_release("k", ME))
+        assert "a block of thread 'other' holds the lock" in str(books.to_release("k", ME))
         books.grant("l", plain=False)
-        assert "a block of thread 'me' holds it" in str(books.to_release("l", ME))
+        assert "a block of thread 'me' holds the lock" in str(books.to_release("l", ME))
 
     def test_a_grant_is_released_as_long_as_it_is_here(self) -> None:
         books = Books()
@@ -141,17 +143,17 @@ class TestTheSameHolderAgain:
         """In the same mode, and while that is valid."""
         books = Books()
         grant = books.grant("a", "b")
-        assert books.re_entered(("a",), DEFAULTS, ME) is grant
-        assert books.re_entered(("b", "a"), DEFAULTS, ME) is grant
+        assert books.try_reenter(("a",), DEFAULTS, ME) is grant
+        assert books.try_reenter(("b", "a"), DEFAULTS, ME) is grant
         assert grant._entries == 3
         for keys, options, holder in (
             (("a", "c"), DEFAULTS, ME),
             (("a",), SHARED, ME),
             (("a",), DEFAULTS, OTHER),
         ):
-            assert books.re_entered(keys, options, holder) is None
+            assert books.try_reenter(keys, options, holder) is None
         books.clock.time = 10.0
-        assert books.re_entered(("a",), DEFAULTS, ME) is None
+        assert books.try_reenter(("a",), DEFAULTS, ME) is None
         assert grant._entries == 3
 
     def test_or_is_refused_because_it_would_wait_for_itself(self) -> None:
@@ -175,7 +177,9 @@ class TestTheSameHolderAgain:
 def test_a_line_of_the_log_names_a_few_locks() -> None:
     """And says how many more there are."""
     books = Books()
-    grants = [books.grant(f"k{number}") for number in range(NAMED_MAX + 1)]
+    grants = [books.grant(f"k{number}") for number in range(LOGGED_LOCKS_MAX + 1)]
     assert some_of(grants[:2]) == "'k0' (token 1), 'k1' (token 2)"
     assert "more" not in some_of(grants[:-1])
-    assert some_of(grants).endswith(f"'k{NAMED_MAX - 1}' (token {NAMED_MAX}) and 1 more")
+    assert some_of(grants).endswith(
+        f"'k{LOGGED_LOCKS_MAX - 1}' (token {LOGGED_LOCKS_MAX}) and 1 more"
+    )

@@ -19,7 +19,8 @@ from holdfast.connection import (
     stream_transport,
 )
 from holdfast.connection.attempts import Answer, NoAnswer, NotSent
-from holdfast.connection.http import Endpoints, HttpTransport, response_from_http
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.requester import Requester, error_status
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.protocol import bodies
@@ -416,7 +417,7 @@ async def test_a_node_that_says_nothing_is_given_up(serve, transport):
     node = await serve(Node())
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     node.answer = lambda entry: None
-    with pytest.raises(NoAnswer, match="did not answer within"):
+    with pytest.raises(NoAnswer, match="did not respond within"):
         await transport.attempt(node.url, renewal(), seconds=0.05)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
@@ -486,9 +487,9 @@ async def test_a_node_that_says_nothing_of_a_watch_is_given_up(serve, transport)
     reading = asyncio.ensure_future(feed.read(0.5))
     await asyncio.sleep(0)
     await node.push([numbers.LEADER, 0, "n1", node.url])
-    with pytest.raises(NoAnswer, match="said nothing for"):
+    with pytest.raises(NoAnswer, match="sent no event or heartbeat for"):
         await reading
-    with pytest.raises(NoAnswer, match="said nothing for"):
+    with pytest.raises(NoAnswer, match="sent no event or heartbeat for"):
         await feed.read(0.1)
     with pytest.raises(NoAnswer, match="ended"):
         await feed.read(5)
@@ -560,7 +561,7 @@ async def test_a_lost_answer_is_asked_for_again_under_the_same_id(serve):
 async def test_a_wait_without_an_answer_is_asked_for_again(serve, monkeypatch, options, ends):
     """Both ways to ask, that of an ordinary lock and that of one with terms, do the same: as long as the session lives it is the
     same request, and the silence of a node that has nothing to tell ends no connection."""
-    monkeypatch.setattr(requester, "REASK_SECONDS", 0.05 if ends == "silence" else 60.0)
+    monkeypatch.setattr(requester, "RESEND_INTERVAL_SECONDS", 0.05 if ends == "silence" else 60.0)
     entries: list[list[Any]] = []
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -621,7 +622,7 @@ async def test_the_credential_is_shown_at_the_handshake(serve):
 @pytest.fixture
 def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
     """Those that the transport may choose among; it moves at once."""
-    monkeypatch.setattr(leader_endpoint, "MOVES_APART_SECONDS", 0.01)
+    monkeypatch.setattr(leader_endpoint, "SWITCH_INTERVAL_SECONDS", 0.01)
 
     def steered(*urls: str) -> Endpoints:
         made = Endpoints(urls, lambda: 0.0)
@@ -650,7 +651,7 @@ async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
 
 async def test_what_is_held_is_made_known_to_the_leader_at_once(serve, monkeypatch):
     """A node pushes the loss of a lock only where its session was used. The next renewal would come in twenty minutes."""
-    monkeypatch.setattr(leader_endpoint, "SPREAD_SECONDS", 0.0)
+    monkeypatch.setattr(leader_endpoint, "SWITCH_JITTER_SECONDS", 0.0)
     renewed = asyncio.Event()
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -709,7 +710,7 @@ async def test_a_client_goes_nowhere_but_to_its_own_endpoints(serve, transport, 
     await transport.attempt(node.url, renewal(), seconds=50)
     await node.push([numbers.LEADER, 0, "n2", stranger.url])
     await transport.attempt(node.url, renewal(), seconds=50)
-    assert transport._moves._moving is None
+    assert transport._leader_tracker._switch_task is None
     assert chosen.current == node.url
     assert stranger.sockets == []
 
@@ -737,16 +738,16 @@ async def test_a_client_learns_where_new_nodes_are(serve, transport, endpoints):
 def test_what_a_client_learns(told_by, addresses, known):
     """Not where the connection would be plain, nor what is of no use to it."""
     chosen = Endpoints(("https://a", "https://b"), lambda: 0.0)
-    chosen.learn(told_by, addresses)
+    chosen.update_members(told_by, addresses)
     assert chosen.all == known
 
 
 def test_an_endpoint_of_a_removed_node_is_left():
     """It was learnt, and is no member any more."""
     chosen = Endpoints(("http://a",), lambda: 0.0)
-    chosen.learn("http://a", ["http://a", "http://d"])
+    chosen.update_members("http://a", ["http://a", "http://d"])
     chosen.prefer("http://d")
-    chosen.learn("http://a", ["http://a"])
+    chosen.update_members("http://a", ["http://a"])
     chosen.failed("http://d")
     assert chosen.current == "http://a"
 
@@ -762,8 +763,10 @@ async def test_a_client_stays_while_the_leader_takes_no_stream(
         url = (await serve(Node(refuses_with=refuses_with))).url
     chosen = endpoints(node.url, url)
     await transport.attempt(node.url, renewal(), seconds=50)
-    asked, can_stream = [], transport._moves._open_at
-    transport._moves._open_at = lambda endpoint: asked.append(endpoint) or can_stream(endpoint)
+    asked, can_stream = [], transport._leader_tracker._ensure_stream
+    transport._leader_tracker._ensure_stream = lambda endpoint: (
+        asked.append(endpoint) or can_stream(endpoint)
+    )
     await node.push([numbers.LEADER, 0, "n2", url])
     await until(lambda: len(asked) > 1)
     assert chosen.current == node.url
@@ -779,10 +782,10 @@ async def test_nodes_that_point_at_each_other_move_a_client_seldom(clock):
     async def opened(endpoint: str) -> bool:
         return True
 
-    made = leader_endpoint.Moves(clock, opened, left.append)
+    made = leader_endpoint.LeaderTracker(clock, opened, left.append)
     made.steer(chosen)
     for _ in range(300):
-        made.heard(chosen.after(chosen.current))  # "not me, the other one"
+        made.set_leader(chosen.after(chosen.current))  # "not me, the other one"
         clock.advance(0.1)
         for _ in range(5):
             await asyncio.sleep(0)
@@ -804,9 +807,9 @@ class Opening:
 
 
 @pytest.fixture
-async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.Moves, Endpoints]]:
+async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.LeaderTracker, Endpoints]]:
     chosen, one = Endpoints(("a", "b", "c"), lambda: 0.0), Opening()
-    made = leader_endpoint.Moves(clock, one.at, one.left.append)
+    made = leader_endpoint.LeaderTracker(clock, one.at, one.left.append)
     made.steer(chosen)
     yield one, made, chosen
     await made.aclose()
@@ -817,13 +820,13 @@ async def test_a_leader_that_is_heard_of_while_the_last_one_is_tried_is_not_forg
 ):
     """Whatever comes of the attempt at the last one."""
     one, made, chosen = opening
-    made.heard("b")
+    made.set_leader("b")
     await until(lambda: one.asked == ["b"])
-    made.heard("c")
+    made.set_leader("c")
     one.ends.put_nowait(False)
     one.ends.put_nowait(True)
     await until(lambda: made._not_before > clock.now())
-    clock.advance(leader_endpoint.MOVES_APART_SECONDS)
+    clock.advance(leader_endpoint.SWITCH_INTERVAL_SECONDS)
     await until(lambda: chosen.current == "c")
     assert (one.asked, one.left) == (["b", "c"], ["a"])
 
@@ -831,13 +834,13 @@ async def test_a_leader_that_is_heard_of_while_the_last_one_is_tried_is_not_forg
 async def test_a_leader_that_took_no_stream_is_tried_again(opening, clock):
     """Nobody says again that it leads; one attempt in ten seconds."""
     one, made, chosen = opening
-    made.heard("b")
+    made.set_leader("b")
     for attempt in range(1, 4):
         await until(lambda count=attempt: len(one.asked) == count and one.ends.empty())
         assert chosen.current == "a"
         one.ends.put_nowait(attempt == 3)
         await until(lambda: one.ends.empty() and (clock._sleepers or chosen.current == "b"))
-        clock.advance(leader_endpoint.MOVES_APART_SECONDS)
+        clock.advance(leader_endpoint.SWITCH_INTERVAL_SECONDS)
     assert (one.asked, one.left) == (["b"] * 3, ["a"])
 
 
@@ -846,20 +849,20 @@ async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, cl
     one, made, chosen = opening
     for _ in range(3):
         one.ends.put_nowait(True)
-    made.heard("a")  # where the client is already
-    chosen.overloaded("a")
+    made.set_leader("a")  # where the client is already
+    chosen.mark_overloaded("a")
     await until(lambda: one.left == ["b"])
     assert chosen.current == "a"
-    chosen.overloaded("a")
+    chosen.mark_overloaded("a")
     await until(lambda: clock._sleepers)
-    clock.advance(leader_endpoint.MOVES_APART_SECONDS - 1)
-    chosen.overloaded("b")
+    clock.advance(leader_endpoint.SWITCH_INTERVAL_SECONDS - 1)
+    chosen.mark_overloaded("b")
     assert chosen.current == "c"
     clock.advance(1)
     await until(lambda: one.left == ["b", "c"])
     assert chosen.current == "a"
     chosen.failed("a")  # it does not answer: nothing is tried there unasked
-    assert made._moving is None or made._moving.done()
+    assert made._switch_task is None or made._switch_task.done()
 
 
 @pytest.mark.parametrize(("code", "comes_back"), [("overloaded", True), ("no_leader", False)])
@@ -876,8 +879,8 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     chosen = Endpoints(("a", "b"), lambda: 0.0)
     told: list[bool] = []
     chosen.on_overloaded = lambda: told.append(True)
-    policy = retry.Policy(backoff_first=0.0)
+    policy = retry.RetryPolicy(backoff_first=0.0)
     requester = Requester(Refusing(), chosen, clock, lambda: 0.0, policy)
     conclusion = await requester.ask(renewal(), give_up_at=clock.now() + 5)
-    assert (conclusion.answer.endpoint, chosen.current) == ("b", "b")
+    assert (conclusion.response.endpoint, chosen.current) == ("b", "b")
     assert told == [True] * comes_back

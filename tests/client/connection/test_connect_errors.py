@@ -54,7 +54,7 @@ class Door:
     async def attempt(self, endpoint: str, request: Any, *, seconds: float) -> Any:
         self.knocks += 1
         if not self.is_open:
-            raise NotSent("there is nobody", is_lasting=True, may_come=True)
+            raise NotSent("there is nobody", is_lasting=True, may_be_starting=True)
         return await self._attempt(endpoint, request, seconds=seconds)
 
 
@@ -141,7 +141,7 @@ async def test_a_silent_name_server_is_not_a_silent_node(
     kit: Any, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing was sent to anybody, so the outcome is no unknown one. The look-up goes on, and serves who asks again."""
-    monkeypatch.setattr(resolver, "NAME_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(resolver, "DNS_TIMEOUT_SECONDS", 0.01)
     names["n1.internal"] = answered = threading.Event()
     url = kit.cluster.urls[0].replace("127.0.0.1", "n1.internal")
     client = kit.client(urls=[url], timeout=2.0)

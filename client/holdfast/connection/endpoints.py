@@ -1,0 +1,64 @@
+"""The list of cluster addresses, with failover and discovery of new members."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+DISCOVERED_ENDPOINTS_MAX: Final = 16
+"""The maximum number of addresses accepted from a node's member list."""
+
+
+class Endpoints:
+    """The addresses of the cluster's nodes, and the one currently in use.
+
+    A client keeps its endpoint until that fails or the leader's is known.
+    """
+
+    def __init__(self, addresses: Sequence[str], draw: Callable[[], float]) -> None:
+        """Start at a random address to spread the load. `draw` returns a uniform number in [0, 1)."""
+        self._configured: Final = tuple(addresses)
+        self.all: tuple[str, ...] = self._configured
+        """The configured addresses, followed by those discovered from the cluster."""
+        self.draw: Final = draw
+        self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
+        """The endpoint that gets the next request."""
+        self.on_overloaded: Callable[[], None] = lambda: None
+        """A callback that runs after the client switches away from an overloaded endpoint."""
+
+    def __len__(self) -> int:
+        return len(self.all)
+
+    def after(self, endpoint: str) -> str:
+        """Return the address that follows `endpoint` in round-robin order."""
+        if endpoint not in self.all:
+            return self.all[0]  # its node was removed
+        return self.all[(self.all.index(endpoint) + 1) % len(self.all)]
+
+    def failed(self, endpoint: str) -> None:
+        """Fail over from `endpoint` to the next one, unless another request already has."""
+        if endpoint == self.current:
+            self.current = self.after(endpoint)
+
+    def mark_overloaded(self, endpoint: str) -> None:
+        """Switch away from an overloaded endpoint temporarily."""
+        self.failed(endpoint)
+        self.on_overloaded()
+
+    def update_members(self, reporter: str, addresses: Sequence[str]) -> None:
+        """Update the discovered addresses from the member list that one node reported.
+
+        That node already has the client's credential. Its list is ignored if the client reaches it at an address that is
+        not on the list, such as a proxy, because the listed addresses would not work. A TLS endpoint never adds plaintext
+        ones.
+        """
+        scheme = reporter.partition("://")[0]
+        if reporter in addresses and reporter in self.all:
+            new = [each for each in addresses if each.partition("://")[0] == scheme]
+            self.all = tuple(dict.fromkeys([*self._configured, *new[:DISCOVERED_ENDPOINTS_MAX]]))
+
+    def prefer(self, endpoint: str) -> None:
+        """Send requests to `endpoint` until it fails."""
+        self.current = endpoint
