@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
 from holdfast.connection.attempts import Answer
-from holdfast.connection.requester import SESSION_GONE_CODES, error_from_response
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
 from holdfast.keys import named, why_no_key
 from holdfast.options import DEFAULTS, AttemptOptions

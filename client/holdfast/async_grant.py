@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast import wire
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
 from holdfast.keys import keys_of, named

@@ -14,7 +14,8 @@ from holdfast import wire
 from holdfast.async_grant import check_retain, check_text
 from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.requester import ATTEMPT_SECONDS, error_from_response, unreachable
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
 from holdfast.export import download_event_log
 from holdfast.keys import check_key

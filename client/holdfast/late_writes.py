@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.connection.attempts import NoAnswer, NotSent
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import HoldfastError
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request

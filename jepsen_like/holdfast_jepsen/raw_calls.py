@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.connection.requester import error_status
+from holdfast.connection.error_responses import error_status
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem

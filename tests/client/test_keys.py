@@ -128,7 +128,7 @@ class TestSentences:
                 ValueError, match=f"{name} must be a .*number of seconds.* not {wrong!r}"
             ):
                 hf.lock("k", **{name: wrong})
-        with pytest.raises(ValueError, match="timeout is"):
+        with pytest.raises(ValueError, match="timeout must be"):
             of("memory://", timeout=wrong)
 
 

@@ -21,7 +21,7 @@ from holdfast.connection.attempts import NotSent as NotSent
 from holdfast.connection.attempts import Steering as Steering
 from holdfast.connection.attempts import Transport as Transport
 from holdfast.connection.connect_errors import UNREACHED, classify_probe_error, not_sent
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
 from holdfast.errors import ClientClosed

@@ -22,22 +22,15 @@ from holdfast.connection.attempts import (
     ResponseTimeout,
     Transport,
 )
+from holdfast.connection.error_responses import error_status
 from holdfast.connection.retry import FailureKind
 from holdfast.errors import (
-    BadRequest,
-    HoldfastError,
-    LimitReached,
-    NoLongerKept,
-    NotAllowed,
-    PayloadMismatch,
-    Refused,
     UnknownOutcome,
     Unreachable,
 )
-from holdfast.keys import named
 from holdfast.protocol.requests import Request
 from holdfast.results.locks import MS_PER_SECOND
-from holdfast.results.refusals import CLOSED_CODES, HELD_CODES, why_not
+from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
 from holdfast.runtime.values import value
 
 if TYPE_CHECKING:
@@ -60,7 +53,6 @@ enough to keep the place in the queue.
 OPEN_ATTEMPTS_MAX: Final = 4
 """The maximum number of concurrent attempts of one waiting acquire."""
 
-_STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
 NOT_ACQUIRED_CODES: Final = (
@@ -383,41 +375,3 @@ def unreachable(error: NotSent, others: int = 0) -> Unreachable:
     message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
     message._may_be_starting = error.may_be_starting
     return message
-
-
-def error_status(response: Answer) -> int:
-    """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
-    return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
-
-
-def error_from_response(response: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
-    """Build the exception that corresponds to a definite error response."""
-    body: Any = response.body
-    code = response.code or ""
-    detail = str(body.get("detail") or body.get("title") or "refused")
-    if (other := why_not(code, body, keys)) is not None:
-        return other
-    message = f"{code}: {detail}"
-    status = error_status(response)
-    if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
-        field = body.get("field")
-        return BadRequest(message, code=code, detail=detail, status=status, field=field)
-    if code == wire.Code.PAYLOAD_MISMATCH:
-        message = f"{named(keys[:1])} was first used with different arguments; a new request needs its own key"
-        return PayloadMismatch(message, code=code, detail=detail, status=status)
-    if status in (401, 403):
-        return NotAllowed(message, code=code, detail=detail, status=status)
-    if code == wire.Code.LIMIT_REACHED:
-        after_ms = body.get("retry_after_ms")
-        return LimitReached(
-            message,
-            code=code,
-            detail=detail,
-            status=status,
-            limit=body.get("limit"),
-            retry_after=None if after_ms is None else float(after_ms) / MS_PER_SECOND,
-        )
-    if code == wire.Code.NO_LONGER_KEPT:
-        first = int(body.get("first_revision") or 0)
-        return NoLongerKept(message, code=code, detail=detail, status=status, first_revision=first)
-    return Refused(message, code=code, detail=detail, status=status)

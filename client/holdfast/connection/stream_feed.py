@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.attempts import NoAnswer
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.stream_frames import answer_of
 from holdfast.protocol import stream_wire
 from holdfast.results.records import record_of

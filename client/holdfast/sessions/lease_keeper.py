@@ -10,7 +10,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import HoldfastError, LossCode
 from holdfast.grant import exceeded_time_limit
 from holdfast.protocol.requests import RenewBody

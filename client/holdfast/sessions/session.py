@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
 from holdfast.connection.attempts import Answer, Telling
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import (
     ATTEMPT_SECONDS,
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
     FinalResponse,
     capped_wait_ms,
-    error_from_response,
     wait_attempt_timeout,
 )
 from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS

@@ -10,7 +10,8 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.connection.requester import SESSION_GONE_CODES, error_from_response
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.protocol import bodies
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease_keeper import fail_over_and_back_off

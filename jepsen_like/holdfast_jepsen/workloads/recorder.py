@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 from holdfast import wire
 from holdfast.connection.attempts import Answer, NotSent, Steering, Telling
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES, error_status
+from holdfast.connection.error_responses import error_status
+from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
 from holdfast.wire import Code

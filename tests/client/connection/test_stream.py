@@ -20,8 +20,9 @@ from holdfast.connection import (
 )
 from holdfast.connection.attempts import Answer, NoAnswer, NotSent
 from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.error_responses import error_status
 from holdfast.connection.http import HttpTransport, response_from_http
-from holdfast.connection.requester import Requester, error_status
+from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers

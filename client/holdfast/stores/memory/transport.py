@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.connection.attempts import Answer, NoAnswer
-from holdfast.connection.requester import error_from_response
+from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.calls import (
