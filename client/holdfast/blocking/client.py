@@ -115,9 +115,8 @@ class Client(BlockingClusterCalls):
         self._is_closed = False
         self._is_child = False
         self._thread: LoopThread | None = None
-        self._starting = (
-            threading.RLock()
-        )  # reentrant: a signal handler may need it while it is held
+        # Reentrant: a signal handler may need it while it is held.
+        self._starting = threading.RLock()
         self._local = threading.local()
         forks.on_fork(self)
 

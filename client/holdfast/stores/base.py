@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from holdfast.results.locks import Previous
     from holdfast.table.operations import Attempt
-    from holdfast.table.outcomes import ClosedBy, ClosedView
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
@@ -54,6 +54,11 @@ class Refusal(Exception):
         self.detail = detail
         self.holders = holders
         self.extra = extra
+
+
+def _from_table(refused: Refused, **extra: Any) -> Refusal:
+    """Build a store refusal with the code and text of a lock table refusal."""
+    return Refusal(Code(refused.code), refused.detail, **extra)
 
 
 def overloaded(detail: str) -> Refusal:
@@ -114,24 +119,17 @@ def too_many_requests() -> Refusal:
 
 def held(holders: list[HolderView], queue_length: int) -> Refusal:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
-    return Refusal(
-        Code.HELD,
-        "a key is held or waited for",
-        holders=tuple(holders),
-        queue_length=queue_length,
-    )
+    return _from_table(refusals.held((), 0, 0), holders=tuple(holders), queue_length=queue_length)
 
 
 def closed_key(closure: ClosedView) -> Refusal:
     """Build the refusal for a key that is done or in doubt, with the same text as a cluster."""
-    refused = refusals.closed(closure)
-    view = msgspec.to_builtins(closure_view(closure))
-    return Refusal(Code(refused.code), refused.detail, closed=view)
+    return _from_table(refusals.closed(closure), closed=msgspec.to_builtins(closure_view(closure)))
 
 
 def payload_mismatch() -> Refusal:
     """Build the refusal for an idempotency key that is reused with different arguments."""
-    return Refusal(Code.PAYLOAD_MISMATCH, refusals.payload_mismatch().detail)
+    return _from_table(refusals.payload_mismatch())
 
 
 @dataclass(frozen=True, slots=True)

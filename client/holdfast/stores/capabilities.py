@@ -6,7 +6,7 @@ capability are ordered, and a stronger level also meets a requirement. This modu
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
@@ -125,17 +125,6 @@ NAMES: Final = tuple(
 )
 """The capability names that `require` accepts."""
 
-_KINDS: Final[dict[str, type[GuaranteeLevel]]] = {
-    "fencing": Fencing,
-    "durability": Durability,
-    "failover": Failover,
-    "fairness": Fairness,
-    "clock": LeaseClock,
-    "several_keys": SeveralKeys,
-    "waiting": Waiting,
-    "calls": Calls,
-}
-
 CLUSTER: Final = Capabilities(
     store="cluster",
     fencing=Fencing.GLOBAL,
@@ -167,16 +156,10 @@ MEMORY: Final = Capabilities(
         "durability": "Threads and event loops of one process share the locks. Another process has its own.",
     },
 )
-MEMORY_WITH_FILE: Final = Capabilities(
+MEMORY_WITH_FILE: Final = replace(
+    MEMORY,
     store="memory with a file",
     fencing=Fencing.GLOBAL,
-    durability=Durability.PROCESS,
-    failover=Failover.NONE,
-    fairness=Fairness.QUEUE,
-    clock=LeaseClock.STEADY,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.PUSHED,
-    calls=Calls.ALL,
     notes={
         "fencing": "The file stores the highest token. If it is removed, it is written again, and tokens continue from the clock.",
         "durability": "Locks end with the process. A second process that opens the file is refused.",
@@ -275,11 +258,11 @@ def parse_requirements(require: str | Sequence[str]) -> dict[str, GuaranteeLevel
     wanted: dict[str, GuaranteeLevel] = {}
     for part in filter(None, (each.strip() for each in parts)):
         name, equals, value = (piece.strip() for piece in part.partition("="))
-        kind = _KINDS.get(name)
-        if kind is None or not equals:
+        if name not in NAMES or not equals:
             raise ValueError(
                 f"a requirement must be capability=value with one of {', '.join(NAMES)}; not {part!r}"
             )
+        kind = type(CLUSTER.values()[name])
         try:
             wanted[name] = kind(value)
         except ValueError:

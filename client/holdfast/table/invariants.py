@@ -6,7 +6,7 @@ entry; production runs them only if configured to.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from holdfast.table import attempts, quotas
 from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
@@ -206,17 +206,12 @@ def _check_requests(state: State, session: Session) -> None:
 
 def _check_deadlines(state: State) -> None:
     heap = state.deadlines.heap
-    current = 0
-    for scheduled_ms, kind, name in heap:
-        if kind == SESSION and isinstance(name, str):
-            session = state.sessions.get(name)
-            current += session is not None and session.scheduled_ms == scheduled_ms
-        elif kind == WAIT and isinstance(name, int):
-            waiter = state.waiters.get(name)
-            current += waiter is not None and waiter.scheduled_ms == scheduled_ms
-        elif kind == CLOSURE and isinstance(name, str):
-            closure = state.closures.get(name)
-            current += closure is not None and closure.scheduled_ms == scheduled_ms
+    records: dict[int, dict[Any, Any]]
+    records = {SESSION: state.sessions, WAIT: state.waiters, CLOSURE: state.closures}
+    current = sum(
+        name in records[kind] and records[kind][name].scheduled_ms == scheduled_ms
+        for scheduled_ms, kind, name in heap
+    )
     leases = sum(session.deadline_ms is not None for session in state.sessions.values())
     timed = sum(closure.deadline_ms is not None for closure in state.closures.values())
     expected = leases + len(state.waiters) + timed

@@ -98,9 +98,8 @@ class State:
         self.holds: dict[int, Hold] = {}
         self.standing: dict[str, Hold | Phase | Closure] = {}
         self.closures: dict[str, Closure] = {}
-        self.done: dict[
-            int, tuple[Closure, ...]
-        ] = {}  # the remaining done keys of each completed hold, by token
+        # The remaining done keys of each completed hold, by token.
+        self.done: dict[int, tuple[Closure, ...]] = {}
         self.checkpoints: dict[str, Note] = {}
         self.evictable: OrderedDict[str, None] = OrderedDict()  # see `checkpoints.py`
         self.queues: dict[str, Queue] = {}

@@ -343,12 +343,7 @@ def dequeue(state: State, waiter: Waiter) -> None:
 
 def longest_queue(state: State, keys: tuple[str, ...]) -> int:
     """Return the length of the longest wait queue among `keys`."""
-    longest = 0
-    for key in keys:
-        queue = state.queues.get(key)
-        if queue is not None and len(queue) > longest:
-            longest = len(queue)
-    return longest
+    return max([len(state.queues.get(key, ())) for key in keys], default=0)
 
 
 def queue_position(state: State, waiter: Waiter) -> int:

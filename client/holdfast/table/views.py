@@ -61,10 +61,9 @@ def explanation(state: State, key: str, shown_max: int | None) -> Explanation:
     """Return the state of a key, the holds that block each waiter, and recent wait and hold times."""
     waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)
     waited, held = [], []
-    since = max(
-        state.event_log.first_revision, state.event_log.last_revision + 1 - RECORDS_EXPLAINED_MAX
-    )
-    for record in state.event_log.of_key(key, since - 1):
+    log = state.event_log
+    since = max(log.first_revision, log.last_revision + 1 - RECORDS_EXPLAINED_MAX)
+    for record in log.of_key(key, since - 1):
         if record.kind == "granted":
             waited.append(record.waited_ms or 0)
         elif record.kind == "ended":

@@ -146,9 +146,8 @@ def parse_first_write_error(message: str) -> CommandRejected:
             PERMISSION_ERROR_CODE if _PERMISSION_ERROR.search(message) else GENERIC_ERROR_CODE,
             message.strip(),
         )
-    return CommandRejected(
-        found[1], message[found.start() :].strip()
-    )  # drop the line number prefix
+    # Drop the line number prefix.
+    return CommandRejected(found[1], message[found.start() :].strip())
 
 
 def _code_of(error: exceptions.RedisError) -> str | None:

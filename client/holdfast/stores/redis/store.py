@@ -116,9 +116,8 @@ class RedisStore:
         self._draw = draw
         self._fence_floor = fence_floor
         self._pool = create_pool(url)
-        self._connection_slots = asyncio.Semaphore(
-            CONNECTIONS_MAX - 1
-        )  # one is reserved for pub/sub
+        # One is reserved for pub/sub.
+        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX - 1)
         self._has_checked_server = False
         self._granted = GrantedHolds()
         self._wakes = WaiterWakeups()

@@ -69,9 +69,8 @@ def read(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Return the attempts and unexpired done records of the keys."""
     if not has_records(connection):
         return {}
-    statement = (
-        _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
-    )  # IN is rendered anew for each call
+    # IN is rendered anew for each call.
+    statement = _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
     found = connection.execute(statement, {"a_key": keys[0], "some_keys": keys})
     return {each.key: each for each in found}
 

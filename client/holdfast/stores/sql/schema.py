@@ -43,9 +43,10 @@ CREATION_LOCK: Final = 0x686F6C64
 
 metadata = MetaData()
 
+# The C collation matches Python's order, so keys are always locked in the same order.
 _KEY = String(wire.KEY_BYTES_MAX).with_variant(
     String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
-)  # the C collation matches Python's order, so keys are always locked in the same order
+)
 
 store = Table(
     "holdfast_store",
