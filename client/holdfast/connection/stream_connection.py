@@ -21,7 +21,6 @@ import msgspec
 
 from holdfast import wire
 from holdfast.connection.attempts import Answer, FailedAttempt, NoAnswer, NotSent, ResponseTimeout
-from holdfast.connection.http import RESPONSE_BYTES_MAX
 from holdfast.connection.outbox import Outbox, pack_array
 from holdfast.connection.pending_call import Sent
 from holdfast.protocol import stream_wire
@@ -29,7 +28,7 @@ from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_wire import ACQUIRE, RENEW
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from holdfast.connection.stream_frames import Entry
     from holdfast.runtime.clock import Clock
@@ -38,9 +37,6 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 WINDOW_RESERVE: Final = 64
 """The window slots that acquires may not use, so that waiting acquires never block a renewal or release."""
-
-CLOSE_SECONDS: Final = 1.0
-"""The timeout of the WebSocket close handshake, which a frozen node never completes."""
 
 CANCELLED_REASON: Final = "its tasks were cancelled"
 """The close reason when the connection's tasks are cancelled, as at the end of `asyncio.run`.
@@ -57,7 +53,7 @@ class WatchListener(Protocol):
 
 
 class StreamConnection:
-    """A multiplexed WebSocket connection to one node, created by `open`. It calls `on_closed` once when it ends."""
+    """A multiplexed WebSocket connection to one node. It calls `on_closed` once when it ends."""
 
     def __init__(
         self,
@@ -102,48 +98,21 @@ class StreamConnection:
         self._last_received_at = clock.now()
         self._tasks: list[asyncio.Task[None]] = []
 
-    @classmethod
-    async def open(
-        cls,
-        session: aiohttp.ClientSession,
-        url: str,
-        *,
-        endpoint: str,
-        headers: Mapping[str, str],
-        clock: Clock,
-        on_session_push: Callable[[str, tuple[int, ...] | None], None],
-        on_leader: Callable[[str], None],
-        on_members: Callable[[str, list[str]], None],
-    ) -> StreamConnection:
-        """Connect and read the node's hello message; raise an aiohttp error, `NoResponse` or `ValueError` on failure."""
-        socket = await session.ws_connect(
-            url,
-            headers=headers,
-            max_msg_size=RESPONSE_BYTES_MAX,
-            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
-        )
-        connection = cls(
-            socket,
-            endpoint=endpoint,
-            clock=clock,
-            on_session_push=on_session_push,
-            on_leader=on_leader,
-            on_members=on_members,
-        )
+    async def start(self) -> None:
+        """Read the node's hello message and start the connection's tasks; may raise `NoResponse` or `ValueError`."""
+        socket = self._socket
         try:
             message = await socket.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
                 raise NoAnswer("the stream closed before the node's hello message")
-            connection._handle_hello(message.data)
+            self._handle_hello(message.data)
         except BaseException:
             await socket.close()
             raise
-        loop = asyncio.get_running_loop()
-        connection._tasks = [
-            loop.create_task(connection._read_frames(), name="holdfast: stream, reading"),
-            loop.create_task(connection._write_frames(), name="holdfast: stream, writing"),
+        self._tasks = [
+            self.loop.create_task(self._read_frames(), name="holdfast: stream, reading"),
+            self.loop.create_task(self._write_frames(), name="holdfast: stream, writing"),
         ]
-        return connection
 
     async def ask(self, entry: Entry, request: Request, seconds: float) -> Answer:
         """Send a request's entry and return its response within `seconds`, waiting for a window slot if necessary.

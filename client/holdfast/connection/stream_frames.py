@@ -6,21 +6,25 @@ to a request type is never dropped.
 
 from __future__ import annotations
 
+import functools
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import fields
 
 from holdfast.connection.attempts import Answer
 from holdfast.connection.http import response_from_http
 from holdfast.protocol import bodies, stream_wire
-from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.requests import CloseBody, RenewBody, Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 Entry = list[Any]
 
-_LOCK_OPTION_FIELDS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
-LOCK_OPTION_DEFAULTS: Final = attrgetter(*_LOCK_OPTION_FIELDS)(bodies.AcquireBody())
+_OPTION_FIELDS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
+_get_options: Final = attrgetter(*_OPTION_FIELDS)
+LOCK_OPTION_DEFAULTS: Final = _get_options(bodies.AcquireBody())
 
 _ACQUIRE_FIELDS: Final = ("session", "request_id", "key", "wait_ms", "settled", "owner", "context")
 
@@ -50,21 +54,34 @@ def entry_of(request: Request) -> Entry | None:
     The connection replaces the 0 with the call number.
     """
     layout = _LAYOUTS.get(type(request))
-    unsent = request_fields(request)
-    if layout is None or "session" not in unsent:
+    if layout is None:
         return None
-    kind, positional, optional = layout
-    if kind == stream_wire.ACQUIRE:
-        if "request_id" not in unsent or ("key" in unsent) == ("keys" in unsent):
+    for name, default in _unencoded_fields(request.__class__):
+        if getattr(request, name) != default:
             return None
-        if "keys" in unsent:
-            unsent["key"] = unsent.pop("keys")
-    entry = [kind, 0, *[unsent.pop(name, None) for name in positional]]
-    if kind == stream_wire.ACQUIRE and unsent:
-        entry += map(unsent.pop, _LOCK_OPTION_FIELDS, LOCK_OPTION_DEFAULTS)
-    if optional in unsent:
-        entry.append(unsent.pop(optional))
-    return None if unsent else entry
+    kind, positional, optional = layout
+    entry = [kind, 0, *[getattr(request, name) for name in positional]]
+    last = optional and getattr(request, optional)
+    if isinstance(request, bodies.AcquireBody):
+        if request.request_id is None or (request.key is None) == (request.keys is None):
+            return None
+        if request.key is None:
+            entry[4] = request.keys
+        if (options := _get_options(request)) != LOCK_OPTION_DEFAULTS or last is not None:
+            entry += options
+    if last is not None:
+        entry.append(last)
+    return None if entry[2] is None else entry  # every entry needs a session
+
+
+@functools.cache
+def _unencoded_fields(request_type: type[Request]) -> list[tuple[str, object]]:
+    """Return the name and default of each request field that has no position in the stream entry."""
+    kind, positional, optional = _LAYOUTS[request_type]
+    encoded = {*positional, optional}
+    if kind == stream_wire.ACQUIRE:
+        encoded |= {"keys", *_OPTION_FIELDS}
+    return [(each.name, each.default) for each in fields(request_type) if each.name not in encoded]
 
 
 def answer_of(entry: Entry, request: Request | None, sent_at: float, endpoint: str) -> Answer:
@@ -88,9 +105,9 @@ def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any
         "mode": request.mode,
         "session": request.session,
         "remaining_ms": remaining_ms,
-        "previous": _by_key(keys, [_decode_previous_hold(each) for each in previous]),
+        "previous": _by_key(keys, previous, _decode_previous_hold),
         "previous_horizon": horizon,
-        "checkpoint": _by_key(keys, [_decode_checkpoint(each) for each in checkpoints]),
+        "checkpoint": _by_key(keys, checkpoints, _decode_checkpoint),
     }
     if request.limit is not None:
         response["limit"] = request.limit
@@ -99,14 +116,16 @@ def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any
     return response
 
 
-def _by_key(keys: list[str], values: list[Any]) -> Any:
-    return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
+def _by_key(keys: list[str], values: list[Any], decode: Callable[[Any], Any]) -> Any:
+    if len(keys) == len(values) == 1:
+        return decode(values[0])
+    return dict(zip(keys, map(decode, values), strict=True))
 
 
-def _decode_previous_hold(fields: list[Any] | None) -> dict[str, Any] | None:
-    if fields is None:
+def _decode_previous_hold(values: list[Any] | None) -> dict[str, Any] | None:
+    if values is None:
         return None
-    token, ended, *more = fields
+    token, ended, *more = values
     previous = {"token": token, "ended": ended}
     if more:
         floor, resolved, *rest = more
@@ -119,8 +138,8 @@ def _decode_previous_hold(fields: list[Any] | None) -> dict[str, Any] | None:
     return previous
 
 
-def _decode_checkpoint(fields: list[Any] | None) -> dict[str, Any] | None:
-    return None if fields is None else {"token": fields[0], "value": fields[1]}
+def _decode_checkpoint(values: list[Any] | None) -> dict[str, Any] | None:
+    return None if values is None else {"token": values[0], "value": values[1]}
 
 
 _RESPONSE_DECODERS: Final[dict[int, Callable[[Entry, Any], Mapping[str, Any]]]] = {

@@ -15,7 +15,7 @@ import aiohttp
 
 from holdfast.connection.attempts import EventFeed, NoAnswer, NotSent
 from holdfast.connection.connect_errors import UNREACHED, not_sent
-from holdfast.connection.http import CONNECT_SECONDS_MAX
+from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.stream_connection import StreamConnection
 from holdfast.connection.stream_feed import StreamFeed
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 log: logging.Logger = logging.getLogger("holdfast")
+
+CLOSE_SECONDS: Final = 1.0
+"""The timeout of the WebSocket close handshake, which a frozen node never completes."""
 
 RETRY_AFTER_REFUSAL_SECONDS: Final = 60.0
 """How long to use plain HTTP after a node or proxy refused the WebSocket upgrade."""
@@ -189,16 +192,22 @@ class StreamTransport:
         """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
         try:
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                return await StreamConnection.open(
-                    self._plain.stream_session(),
+                socket = await self._plain.stream_session().ws_connect(
                     endpoint + stream_wire.STREAM_PATH,
-                    endpoint=endpoint,
                     headers=self._plain.headers,
+                    max_msg_size=RESPONSE_BYTES_MAX,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+                )
+                connection = StreamConnection(
+                    socket,
+                    endpoint=endpoint,
                     clock=self._clock,
                     on_session_push=self._dispatch_push,
                     on_leader=self._leader_tracker.set_leader,
                     on_members=self._leader_tracker.update_members,
                 )
+                await connection.start()
+                return connection
         except UNREACHED as error:
             raise not_sent(endpoint, error) from error
         except TimeoutError:

@@ -45,7 +45,7 @@ class AcquireRecord:
 
 
 _latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
-    "holdfast asked", default=None
+    "holdfast acquire record", default=None
 )
 
 

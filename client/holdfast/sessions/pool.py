@@ -12,10 +12,15 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
+from holdfast.protocol.bodies import OpenBody
 from holdfast.runtime.background import Chores
+from holdfast.sessions.lease import Lease
+from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -106,11 +111,16 @@ class Sessions:
 
     async def _open_session(self, ttl: float) -> Session:
         self._loop = asyncio.get_running_loop()
-        session = await Session.open(
+        session_id = self._new_session_id()
+        request = OpenBody(round(ttl * MS_PER_SECOND), session_id, self._owner)
+        give_up_at = self._requester.clock.now() + self._request_timeout
+        response = (await self._requester.ask(request, give_up_at=give_up_at)).response
+        if response.code is not None:
+            raise error_from_response(response)
+        session = Session(
             self._requester,
-            session_id=self._new_session_id(),
-            ttl=ttl,
-            owner=self._owner,
+            session_id=session_id,
+            lease=Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response)),
             request_timeout=self._request_timeout,
             callbacks=self._chores,
             forget=self._holds.forget,

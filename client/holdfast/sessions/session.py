@@ -38,7 +38,7 @@ from holdfast.results.granted import Granted, granted_by_body
 from holdfast.runtime.background import Chores
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease import Lease, RequestIds
-from holdfast.sessions.lease_keeper import LeaseKeeper, remaining_lease_seconds
+from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.unacknowledged import HOLD_ENDED_CODES, CleanupRetrier
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Session:
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
     ) -> None:
-        """Wrap a session that the cluster has opened.
+        """Wrap a session that the cluster has opened, and start renewing it.
 
         `request_timeout` limits the retries of one call, in seconds. `callbacks` outlives the session. `forget` unregisters
         an ended grant from the client. `on_renewed` gets the seconds that remained at each renewal.
@@ -103,38 +103,7 @@ class Session:
         """Whether the session accepts new acquires while its lease lasts."""
         self._waits: set[Sent] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
-
-    @classmethod
-    async def open(
-        cls,
-        requester: Requester,
-        *,
-        session_id: str,
-        ttl: float,
-        owner: str | None,
-        request_timeout: float,
-        callbacks: Chores,
-        forget: Callable[[Grant], object],
-        on_renewed: Callable[[float], object] | None = None,
-    ) -> Session:
-        """Open a session at the cluster and start renewing it; may raise `Refused`, `Unreachable` or `UnknownOutcome`."""
-        request = bodies.OpenBody(round(ttl * wire.MS_PER_SECOND), session_id, owner)
-        give_up_at = requester.clock.now() + request_timeout
-        response = (await requester.ask(request, give_up_at=give_up_at)).response
-        if response.code is not None:
-            raise error_from_response(response)
-        lease = Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response))
-        session = cls(
-            requester,
-            session_id=session_id,
-            lease=lease,
-            request_timeout=request_timeout,
-            callbacks=callbacks,
-            forget=forget,
-            on_renewed=on_renewed,
-        )
-        session._start_tasks()
-        return session
+        self._start_tasks()
 
     def _start_tasks(self) -> None:
         transport = self._requester.transport
@@ -491,8 +460,7 @@ class Session:
     async def close(self, seconds: float, at_work: Collection[int] = ()) -> bool:
         """Close the session within `seconds`, and return whether the cluster acknowledged it.
 
-        `at_work` lists the tokens of threads that are still running. Those holds are left to expire, and the others are
-        released individually.
+        The holds of threads that are still running are left to expire; the others are then released individually.
         """
         is_at_work = not self._holds.keys().isdisjoint(at_work)
         releases: list[Request] = []
