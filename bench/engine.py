@@ -40,7 +40,7 @@ from holdfast.table.outcomes import Granted
 from holdfast_coordinator.config.certificates import CertificateFiles
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.gc_tuning import Collector
+from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.server import boot_time_ns
 
@@ -135,7 +135,7 @@ async def _null(config: EngineConfig) -> tuple[Engine, Propose, Callable[[], Awa
 
 async def _node(config: EngineConfig) -> tuple[Engine, Propose, Callable[[], Awaitable[None]]]:
     log_to_stderr()
-    Collector().install()
+    GcTuner().install()
     engines: list[Engine] = []
 
     def factory(node: Node) -> Engine:

@@ -121,7 +121,7 @@ class Holdfast:
         self._cluster.signal(node, number)
 
     async def start_again(self, node: str) -> None:
-        await self._cluster.ended(node)
+        await self._cluster.wait_for_exit(node)
         await self._cluster.start(node)
 
     async def step_down(self, leader: str) -> None:

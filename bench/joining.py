@@ -37,7 +37,7 @@ import holdfast
 from holdfast.table import Acquire, Entry, Machine, OpenSession, Origin
 from holdfast_coordinator import config as cluster_config
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_coordinator.raft.storage.seeding import Seed, seed_all
+from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_directories
 
 LOCKS, QUICK_LOCKS = 1_000_000, 20_000
 WORKERS = 64
@@ -91,7 +91,9 @@ def seed(config_path: Path, locks: int) -> None:
     if machine.counts().holds != locks:
         raise RuntimeError("not every lock was granted")
     directories = {node.name: node.data_dir for node in config.nodes}
-    seed_all(Seed(config.cluster_id, 1, 1, machine.snapshot()), directories, list(directories))
+    seed_data_directories(
+        InitialState(config.cluster_id, 1, 1, machine.snapshot()), directories, list(directories)
+    )
 
 
 class Load:
@@ -210,8 +212,8 @@ class Operator:
 
 async def join(cluster: LocalCluster, operator: Operator, name: str, *, gives_way: bool) -> None:
     """Start another node, and wait until it votes."""
-    cluster.write_another(name)
-    await cluster.start_unready(name)
+    cluster.add_node_to_config(name)
+    await cluster.start_without_waiting(name)
     if gives_way:
         os.setpriority(os.PRIO_PROCESS, cluster.pid(name), os.nice(0) + GIVES_WAY)
     config = await asyncio.to_thread(cluster_config.load, cluster.config_path, {})

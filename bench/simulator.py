@@ -143,11 +143,11 @@ def without_volatility() -> Iterator[None]:
     """Whatever is written is safe at once, and kept once."""
 
     def do(disk: MemoryDisk, effect: Any) -> None:
-        disk._seen.take(effect)
+        disk._seen.apply_effect(effect)
 
     with (
-        mock.patch.object(MemoryDisk, "do", do),
-        mock.patch.object(MemoryDisk, "settle", does_nothing),
+        mock.patch.object(MemoryDisk, "record_effect", do),
+        mock.patch.object(MemoryDisk, "flush_effects", does_nothing),
     ):
         yield
 

@@ -38,9 +38,9 @@ from holdfast.table.operations import Acquire, Release
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node, compaction
-from holdfast_coordinator.node.gc_tuning import Collector
+from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig
-from holdfast_coordinator.raft.snapshot.compactor import Job, compact
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, compact
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 
@@ -65,8 +65,8 @@ def build(directory: Path, port: int) -> tuple[Node, Engine]:
         members={"n1": ("127.0.0.1", port)},
         data_dir=directory,
         compaction=CompactionConfig(
-            command=compaction.command(),
-            parameters=compaction.parameters(limits),
+            command=compaction.subprocess_command(),
+            parameters=compaction.job_parameters(limits),
             after_entries=2**40,  # only when it is told to
             after_bytes=2**60,
             keep_entries=10,  # so that the journal is cut, too
@@ -176,7 +176,7 @@ def install(node: Node, payload: bytes) -> str:
 def replayed(directory: Path, engine: Engine, node: Node) -> bytes:
     """The state that the compactor would make of the newest snapshot and the journal behind it, now."""
     identity = json.loads((directory / "identity.json").read_text())
-    job = Job(
+    job = SnapshotJob(
         data_dir=str(directory),
         directory_id=identity["id"],
         cluster="bench",
@@ -184,9 +184,9 @@ def replayed(directory: Path, engine: Engine, node: Node) -> bytes:
         index=engine.applied_index,
         term=engine.term,
         output="snapshot-compared.tmp",
-        parameters=compaction.parameters(LIMITS),
+        parameters=compaction.job_parameters(LIMITS),
     )
-    compact(OsDirectory(directory), job, compaction.Replayer)
+    compact(OsDirectory(directory), job, compaction.LockTableReplayer)
     return (directory / job.output).read_bytes()[HEADER_BYTES:]
 
 
@@ -257,7 +257,7 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="run-", dir=arguments.directory))
     try:
         log_to_stderr()
-        Collector().install()  # as the server does
+        GcTuner().install()  # as the server does
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             result = runner.run(measure(arguments, directory / "n1", locks))
     finally:

@@ -39,7 +39,7 @@ import trustme
 import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_jepsen.live.namespaces import Namespaces, why_not
 from holdfast_ledger import Duplicate, Ledger
 
@@ -427,10 +427,11 @@ async def rolling_upgrade(day: Day) -> None:
     async def is_raised() -> bool:
         reports = [await day.get(node, "/v1/cluster/node") for node in NODES]
         return all(
-            each is not None and each["format_levels"]["current"] == HIGHEST for each in reports
+            each is not None and each["format_levels"]["current"] == HIGHEST_LEVEL
+            for each in reports
         )
 
-    await until(f"the format level is {HIGHEST} everywhere", is_raised)
+    await until(f"the format level is {HIGHEST_LEVEL} everywhere", is_raised)
 
 
 async def grow(day: Day) -> None:
@@ -507,7 +508,7 @@ STEPS: Final = (
     ("node replaced by another machine", replace_a_node),
     ("certificates rotated", rotate_certificates),
     ("backup", back_up),
-    (f"rolling upgrade to format level {HIGHEST}", rolling_upgrade),
+    (f"rolling upgrade to format level {HIGHEST_LEVEL}", rolling_upgrade),
     ("from three nodes to five", grow),
     ("two lost at once, and removed", lose_two),
     ("the last founder replaced by n6", leave_the_last_founder),

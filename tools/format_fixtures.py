@@ -58,11 +58,11 @@ from holdfast.table import (
     encode_entry,
     encode_operation,
 )
-from holdfast.table.levels import ATTEMPTS, HIGHEST, MEMBERS_CHANGE
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
-from holdfast_coordinator.raft.membership.peers import Introduction
+from holdfast_coordinator.raft.membership.peers import HandshakeIdentity
 from holdfast_coordinator.raft.transport import frames
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "formats"
@@ -152,7 +152,7 @@ def entries(level: int) -> list[bytes]:
             sequence += 1
             addressed.append((Origin("n1", 1, sequence), operation))
         made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
-    if level >= ATTEMPTS:
+    if level >= ATTEMPTS_LEVEL:
         further = enumerate(attempt_operations(machine_after(made).last_token), sequence + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
@@ -173,15 +173,19 @@ def machine_after(made: list[bytes]) -> Machine:
 
 def peer_frames(level: int) -> dict[str, str]:
     """Of a connection on which n1 dials n2, and of every kind of message that this level has."""
-    dialer = frames.hello(CLUSTER, "n1", "n2", b"\1" * 32, Introduction(b"d" * 16, b"l" * 16))
-    acceptor = frames.hello(CLUSTER, "n2", "n1", b"\2" * 32, Introduction(b"D" * 16, b"l" * 16))
-    key = frames.proof(SECRET, b"dialer key", dialer, acceptor)
+    dialer = frames.encode_hello(
+        CLUSTER, "n1", "n2", b"\1" * 32, HandshakeIdentity(b"d" * 16, b"l" * 16)
+    )
+    acceptor = frames.encode_hello(
+        CLUSTER, "n2", "n1", b"\2" * 32, HandshakeIdentity(b"D" * 16, b"l" * 16)
+    )
+    key = frames.compute_proof(SECRET, b"dialer key", dialer, acceptor)
     forwarded = msgspec.msgpack.encode(
         (1, 3, 17, [encode_operation(each) for each in operations()])
     )
     said: list[messages.Message] = [
         messages.Append(
-            3, 9, 8, 2, 77, ((3, messages.ENTRY_NO_OP), (3, messages.ENTRY_OWN + b"x"))
+            3, 9, 8, 2, 77, ((3, messages.ENTRY_NO_OP), (3, messages.ENTRY_APPLICATION + b"x"))
         ),
         messages.Ack(3, 10, True, False, 77),
         messages.VoteRequest(4, 9, 3, True),
@@ -191,27 +195,27 @@ def peer_frames(level: int) -> dict[str, str]:
         messages.PreVote(5),
         messages.TimeoutNow(5),
         messages.LeadershipTransferRequest(5),
-        messages.AdmitRequest("n3", "0f" * 16),
-        messages.Admissions((("n3", 12, "0f" * 16),)),
+        messages.AdmitDirectoryRequest("n3", "0f" * 16),
+        messages.AdmittedDirectories((("n3", 12, "0f" * 16),)),
         messages.SnapshotOffer(5, 78, 100, 4, 1000, b"h" * 32),
         messages.SnapshotChunk(5, 79, 100, 0, b"piece"),
-        messages.SnapshotAnswer(5, 79, 100, 5, False),
+        messages.SnapshotResponse(5, 79, 100, 5, False),
     ]
-    if level >= MEMBERS_CHANGE:
+    if level >= MEMBERSHIP_CHANGES_LEVEL:
         member = Member(
             "n4", ("10.0.0.4", 7701), "http://10.0.0.4:7601", directory="0f" * 16, admission=12
         )
         said += [
-            messages.Members(Configuration(21, (Member("n1"), member), epoch=1)),
-            messages.ChangeRequest(3, True, member),
-            messages.ChangeAnswer(3, "conflict", "another change is under way"),
+            messages.MembershipNotice(Configuration(21, (Member("n1"), member), epoch=1)),
+            messages.MemberChangeRequest(3, True, member),
+            messages.MemberChangeResponse(3, "conflict", "another change is under way"),
         ]
     packed = [msgpack.packb(messages.encode(each)) for each in said]
     verdict = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
     made = {
         "hello of the dialer": dialer,
         "hello of the acceptor": acceptor,
-        "proof of the acceptor": frames.proof(SECRET, b"acceptor", dialer, acceptor),
+        "proof of the acceptor": frames.compute_proof(SECRET, b"acceptor", dialer, acceptor),
         "verdict": frames.pack_frame(key, frames.VERDICT_SEQUENCE, verdict),
         "messages": frames.pack_frame(key, 0, frames.pack_body(frames.KIND_RAFT, packed)),
         "forwarded operations": frames.pack_frame(
@@ -244,7 +248,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                     raise RuntimeError(f"{path}: {answer}")
                 return answer
 
-        if level >= MEMBERS_CHANGE:
+        if level >= MEMBERSHIP_CHANGES_LEVEL:
             await _leave_and_join(cluster, "n3")
         session = (await post("sessions", {"ttl_ms": DAY_MS, "owner": "keeper"}))["session"]
         held: dict[str, int] = {}
@@ -258,7 +262,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                 await post("locks/release", {"session": session, "token": grant["token"]}, node)
         note = {"session": session, "token": held["kept/0"], "value": "psp_called"}
         await post("locks/checkpoint", note)
-        if level >= ATTEMPTS:
+        if level >= ATTEMPTS_LEVEL:
             attempt = {"session": session, "attempt": {"digest": "digest"}}
             done = {"result": "1", "retain_ms": DAY_MS}
             for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
@@ -333,7 +337,7 @@ def _write_json(path: Path, value: object) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--level", type=int, default=HIGHEST)
+    parser.add_argument("--level", type=int, default=HIGHEST_LEVEL)
     parser.add_argument("--out", type=Path, default=OUT)
     options = parser.parse_args()
     write(options.level, options.out)

@@ -108,9 +108,9 @@ async def upgrade(directory: Path, checkout: Path) -> bool:
         name = cluster.names[0]
         await cluster.kill(name, Signals.SIGTERM)
         cluster.older.add(name)
-        await cluster.start_unready(name)
+        await cluster.start_without_waiting(name)
         if any(each["current"] > 1 for each in levels):
-            status = await asyncio.wait_for(cluster.ended(name), WITHIN_SECONDS)
+            status = await asyncio.wait_for(cluster.wait_for_exit(name), WITHIN_SECONDS)
             say(f"{name} went back and ended with {status}: {cluster.log(name).splitlines()[-1]}")
         gap = await worker.some_more()
         say(f"the others go on; the longest time between two grants was {gap:.2f} s")

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import create_engine, event
 from sqlalchemy.engine import make_url
 
-from holdfast.stores.base import Ask, Done, Granted
+from holdfast.stores.base import DoneResult, Granted, StoreAcquire
 from holdfast.stores.sql import endings, migration, schema, session_calls, transactions
 from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -53,12 +53,12 @@ def fill_store(url: str) -> None:
             endings.release(connection, HOLDER, released)
         _acquire(connection, HOLDER, 10, "held")
         _acquire(connection, HOLDER, 11, "held/a", "held/b")
-        refused = Ask(OTHER, 1, ("held",), 0, -1, None, None)
+        refused = StoreAcquire(OTHER, 1, ("held",), 0, -1, None, None)
         transactions.acquire(connection, refused, True)
-        waits = Ask(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
+        waits = StoreAcquire(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
         transactions.acquire(connection, waits, True)
         done = _acquire(connection, HOLDER, 12, "done")
-        endings.complete(connection, HOLDER, done, Done('"receipt"', FOR_EVER_MS), None)
+        endings.complete(connection, HOLDER, done, DoneResult('"receipt"', FOR_EVER_MS), None)
         failed = _acquire(
             connection, HOLDER, 13, "doubt", attempt=Attempt("doubt", "digest", False)
         )
@@ -70,7 +70,7 @@ def _acquire(
     connection: Connection, session: str, number: int, *keys: str, attempt: Attempt | None = None
 ) -> int:
     granted = transactions.acquire(
-        connection, Ask(session, number, keys, 0, -1, None, None, attempt), True
+        connection, StoreAcquire(session, number, keys, 0, -1, None, None, attempt), True
     )
     if not isinstance(granted, Granted):
         raise SystemExit(f"{keys} was not granted: {granted}")

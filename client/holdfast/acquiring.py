@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
-from holdfast.connection.attempts import Answer
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
+from holdfast.connection.transport import Response
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
-from holdfast.keys import named, why_no_key
+from holdfast.keys import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.granted import Granted
 from holdfast.sessions.lease import HoldTimeLimit
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
-    from holdfast.runtime.contexts import Contexts
-    from holdfast.sessions.holds import Holds
-    from holdfast.sessions.pool import Sessions
+    from holdfast.runtime.contexts import ContextNames
+    from holdfast.sessions.holds import HoldRegistry
+    from holdfast.sessions.pool import SessionPool
     from holdfast.sessions.session import Session
     from holdfast.settings import Settings
 
@@ -49,9 +49,9 @@ class Acquirer:
         self,
         settings: Settings,
         requester: Requester,
-        sessions: Sessions,
-        holds: Holds,
-        contexts: Contexts,
+        sessions: SessionPool,
+        holds: HoldRegistry,
+        contexts: ContextNames,
         make_grant: Callable[[], Grant],
     ) -> None:
         """Create an acquirer. `make_grant` allocates an exclusive grant of the asynchronous or the blocking API."""
@@ -71,7 +71,7 @@ class Acquirer:
     async def acquire(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> Grant:
         """Acquire the keys for a task or thread, and return a grant that is currently valid."""
         for key in keys:
-            if (reason := why_no_key(key)) is not None:
+            if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
         holds = self._holds
         is_holding = holder in holds.counts
@@ -107,7 +107,7 @@ class Acquirer:
                     raise
                 # Only the opening of the session is uncertain; the lock was never requested.
                 raise Unreachable(
-                    f"{named(keys)} was not requested, because no session could be opened: {error}"
+                    f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
                 ) from error
             try:
                 response = await session.acquire(keys, wait_until, context, options)
@@ -119,7 +119,7 @@ class Acquirer:
                 if own_ttl is not None:
                     session.retire()  # a dedicated session ends with its only hold
             now = self._clock.now()
-            if isinstance(response, Answer) and _is_final_refusal(response):
+            if isinstance(response, Response) and _is_final_refusal(response):
                 if not (_is_wait_timeout(response) and now < wait_until):
                     raise error_from_response(response, keys)
                 self._check_open()
@@ -150,7 +150,7 @@ class Acquirer:
     ) -> Grant | None:
         """Create and register a grant; if it arrived after the session ended, release it and return None."""
         lease, hooks = session.lease, self._settings.hooks
-        lease.seen(granted.sent_at, granted.remaining)
+        lease.extend_deadline(granted.sent_at, granted.remaining)
         now = self._clock.now()
         if now >= lease.deadline or (not session.is_open and session.ended.done()):
             session.release_unused(granted.token)
@@ -184,12 +184,12 @@ def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:
     )
 
 
-def _is_final_refusal(response: Answer) -> bool:
+def _is_final_refusal(response: Response) -> bool:
     """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
     code = response.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
 
 
-def _is_wait_timeout(response: Answer) -> bool:
+def _is_wait_timeout(response: Response) -> bool:
     """Return whether the response says that the wait for the lock timed out."""
     return response.code == wire.Code.WAIT_TIMEOUT

@@ -17,13 +17,13 @@ from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import LossCode
 from holdfast.grant import Grant
-from holdfast.keys import keys_of, named
+from holdfast.keys import describe_keys, to_key_tuple
 from holdfast.protocol import bodies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.connection.attempts import Answer
+    from holdfast.connection.transport import Response
     from holdfast.sessions.session import Session
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -32,10 +32,10 @@ log: logging.Logger = logging.getLogger("holdfast")
 async def checkpoint(grant: Grant, value: str) -> None:
     """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
     check_text("a checkpoint", value)
-    grant._notes += 1
+    grant._checkpoint_number += 1
     session = _require_held_session(grant)
-    response = await session.ask(
-        bodies.CheckpointBody(session.id, grant.token, value, grant._notes)
+    response = await session.request(
+        bodies.CheckpointBody(session.id, grant.token, value, grant._checkpoint_number)
     )
     if response.code is not None:
         await _raise_refusal(session, grant, response)
@@ -70,12 +70,14 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
         if len(grant.keys) > 1:
             log.warning(
                 "complete() is ambiguous and marks all of %s as done; pass key= to name the keys whose work is done",
-                named(grant.keys),
+                describe_keys(grant.keys),
             )
         return None
-    keys = list(dict.fromkeys(keys_of(key)))
+    keys = list(dict.fromkeys(to_key_tuple(key)))
     if unknown := [each for each in keys if each not in grant.keys]:
-        raise ValueError(f"cannot complete {named(unknown)}: this grant holds {named(grant.keys)}")
+        raise ValueError(
+            f"cannot complete {describe_keys(unknown)}: this grant holds {describe_keys(grant.keys)}"
+        )
     return keys if len(keys) < len(grant.keys) else None
 
 
@@ -87,7 +89,7 @@ def _require_held_session(grant: Grant) -> Session:
     return session
 
 
-async def _raise_refusal(session: Session, grant: Grant, response: Answer) -> NoReturn:
+async def _raise_refusal(session: Session, grant: Grant, response: Response) -> NoReturn:
     _mark_lost_if_ended(session, grant, response)
     await asyncio.sleep(
         0
@@ -96,7 +98,7 @@ async def _raise_refusal(session: Session, grant: Grant, response: Answer) -> No
     raise error_from_response(response, grant.keys)
 
 
-def _mark_lost_if_ended(session: Session, grant: Grant, response: Answer) -> None:
+def _mark_lost_if_ended(session: Session, grant: Grant, response: Response) -> None:
     if response.code != wire.Code.NOT_HELD:
         return
     ended = str(response.body.get("ended") or "over")

@@ -18,16 +18,24 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast.acquiring import Acquirer
 from holdfast.async_grant import new_grant
 from holdfast.cluster_calls import ClusterCalls
-from holdfast.connection.attempts import LazyTransport, Steering
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.http import Encoding, HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
-from holdfast.decorator import OnHeld, P, R, function_name, locked_async, report_doubt, wait_of
+from holdfast.connection.transport import LazyTransport, LeaderAwareTransport
+from holdfast.decorator import (
+    OnHeld,
+    P,
+    R,
+    function_name,
+    resolve_wait,
+    warn_if_in_doubt,
+    wrap_coroutine_in_lock,
+)
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_failure
-from holdfast.keys import keys_of
+from holdfast.keys import to_key_tuple
 from holdfast.late_writes import LateWriteReporter
 from holdfast.lock import Lock
 from holdfast.once import OnceFunction, OnceKeywords, check_usage
@@ -36,16 +44,16 @@ from holdfast.options import (
     HoldKeywords,
     LockKeywords,
     LockOptions,
-    hooks_of,
+    build_hooks,
+    document_lock_options,
     lock_options,
-    shows_options,
 )
 from holdfast.runtime import forks
-from holdfast.runtime.contexts import Contexts, ThreadHolder
+from holdfast.runtime.contexts import ContextNames, ThreadHolder
 from holdfast.runtime.event_loop import ClientLoop
-from holdfast.sessions.caller_requests import AcquireRecord, ask
-from holdfast.sessions.holds import Holds, report_nothing_released
-from holdfast.sessions.pool import Sessions
+from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
+from holdfast.sessions.holds import HoldRegistry, report_nothing_released
+from holdfast.sessions.pool import SessionPool
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 from holdfast.stores.address import open_store
 
@@ -55,7 +63,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from holdfast.async_grant import AsyncGrant, SharedGrant
-    from holdfast.connection.attempts import Transport
+    from holdfast.connection.transport import Transport
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
     from holdfast.sessions.session import Session
@@ -122,7 +130,7 @@ def connect(
             token=token,
             tls=tls,
             require=require,
-            hooks=hooks_of(on_at_risk, on_lost),
+            hooks=build_hooks(on_at_risk, on_lost),
             on_renewed=on_renewed,
         )
     )
@@ -154,10 +162,10 @@ class AsyncClient(ClusterCalls):
         settings, ports = self._settings, self._ports
         endpoints = Endpoints(settings.endpoints, ports.draw)
         self._requester = Requester(transport, endpoints, ports.clock, ports.draw)
-        if isinstance(transport, Steering):
-            transport.steer(endpoints)
-        self._holds = Holds()
-        self._sessions = Sessions(
+        if isinstance(transport, LeaderAwareTransport):
+            transport.track_leader(endpoints)
+        self._holds = HoldRegistry()
+        self._sessions = SessionPool(
             self._requester,
             self._holds,
             ttl=settings.ttl,
@@ -169,11 +177,11 @@ class AsyncClient(ClusterCalls):
         make_transport = None if ports.transport else partial(_transport, settings, ports)
         self._loop = ClientLoop(self._requester, self._sessions, self._holds, make_transport)
         self._acquirer = Acquirer(
-            settings, self._requester, self._sessions, self._holds, Contexts(), self._make_grant
+            settings, self._requester, self._sessions, self._holds, ContextNames(), self._make_grant
         )
         # For `Lock` and the blocking client. `holder`: a task, or the object that stands for a thread.
         self._acquire = self._acquirer.acquire
-        self._task = self._loop.arrive
+        self._task = self._loop.bind_and_get_task
         self._late_writes = LateWriteReporter(self._requester, self._sessions)
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
         self._finalizer = weakref.finalize(self, self._sessions.abandon)
@@ -189,7 +197,7 @@ class AsyncClient(ClusterCalls):
         if self._is_closed:
             return
         self._finalizer.detach()
-        forks.keep_for_ever(self._sessions, self._loop)
+        forks.prevent_garbage_collection(self._sessions, self._loop)
         # Opened at the first use: stores have fork handlers too, which may run after this one.
         settings, ports = self._settings, self._ports
         transport = ports.transport or LazyTransport(partial(_transport, settings, ports))
@@ -216,7 +224,7 @@ class AsyncClient(ClusterCalls):
         **keywords: Unpack[HoldKeywords],
     ) -> Lock[SharedGrant]: ...
 
-    @shows_options
+    @document_lock_options
     def lock(self, keys: str | Sequence[str], **keywords: Unpack[LockKeywords]) -> Lock[Any]:
         """Create a lock for `async with ... as grant`. Nothing is sent until the block is entered.
 
@@ -235,10 +243,10 @@ class AsyncClient(ClusterCalls):
             TypeError: An option is unknown, or a key is not a string.
         """
         options = lock_options(keywords) if keywords else DEFAULTS
-        return Lock(self, (keys,) if type(keys) is str else keys_of(keys), options)
+        return Lock(self, (keys,) if type(keys) is str else to_key_tuple(keys), options)
 
     def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> Lock[Any]:
-        return Lock(self, keys_of(keys), lock_options(keywords))
+        return Lock(self, to_key_tuple(keys), lock_options(keywords))
 
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
@@ -334,13 +342,13 @@ class AsyncClient(ClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function is unsuitable, or an option is unknown.
         """
-        keywords["wait"] = wait_of(on_held, keywords.get("wait", 0.0))
+        keywords["wait"] = resolve_wait(on_held, keywords.get("wait", 0.0))
         self._lock("-", keywords)  # raises for an unusable option at decoration
 
         def decorate(
             function: Callable[P, Awaitable[R]],
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
-            return locked_async(
+            return wrap_coroutine_in_lock(
                 function, templates, lambda keys: self._lock(keys, keywords), on_held
             )
 
@@ -410,8 +418,8 @@ class AsyncClient(ClusterCalls):
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        record = ask(self._holds.client, key)
-        return self._acquire_plain(key, wait, max_hold, self._caller(), record)
+        record = record_acquire(self._holds.client, key)
+        return self._acquire_manual(key, wait, max_hold, self._caller(), record)
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. It never raises.
@@ -427,10 +435,10 @@ class AsyncClient(ClusterCalls):
             True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
             release is still being retried in the background.
         """
-        found = self._holds.to_release(key, self._caller())
+        found = self._holds.find_grant_to_release(key, self._caller())
         if failed and not isinstance(found, str):
             found.mark_failed()
-        if isinstance(found, str) or not self._loop.is_settled():
+        if isinstance(found, str) or not self._loop.is_on_own_loop():
             return self._release_found(key, found)
         return self._release(found)  # the usual case, without a further coroutine
 
@@ -445,7 +453,7 @@ class AsyncClient(ClusterCalls):
         Returns:
             The grant, or None if the caller does not hold the lock.
         """
-        return cast("AsyncGrant | None", self._holds.plain(key, self._caller()))
+        return cast("AsyncGrant | None", self._holds.find_manual_grant(key, self._caller()))
 
     def report_late_write(self, stale: Stale) -> None:
         """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it.
@@ -456,7 +464,7 @@ class AsyncClient(ClusterCalls):
         Args:
             stale: The rejection that the guard or ledger raised.
         """
-        self._loop.tell(self._late_writes.tell, stale)
+        self._loop.call_soon(self._late_writes.report, stale)
 
     # -- closing
 
@@ -496,7 +504,7 @@ class AsyncClient(ClusterCalls):
         it.
         """
         if not self._is_closed:
-            self._loop.settle()
+            self._loop.bind_running_loop()
         self._is_closed = True
         self._finalizer.detach()
         await self._sessions.aclose()
@@ -513,7 +521,7 @@ class AsyncClient(ClusterCalls):
             grant._outcome = "unused"
         return self._release(grant)
 
-    async def _acquire_plain(
+    async def _acquire_manual(
         self,
         key: str,
         wait: float | None,
@@ -524,25 +532,25 @@ class AsyncClient(ClusterCalls):
         options = DEFAULTS
         if wait != 0.0 or max_hold is not None:
             options = LockOptions(wait=wait, max_hold=max_hold)
-        self._loop.settle()
+        self._loop.bind_running_loop()
         try:
-            grant = await self._acquire(keys_of(key), options, holder)
+            grant = await self._acquire(to_key_tuple(key), options, holder)
         except NotAcquired as error:
-            report_doubt(error)
+            warn_if_in_doubt(error)
             return False
         self._holds.mark_manual(grant)
         record.token = grant.token
         return True
 
-    async def _release_plain(self, key: str, holder: object) -> bool:
-        grant = self._holds.plain(key, holder)
+    async def _release_manual(self, key: str, holder: object) -> bool:
+        grant = self._holds.find_manual_grant(key, holder)
         return grant is not None and await self._release_unused(grant)
 
     async def _release_found(self, key: str | Grant, found: Grant | str) -> bool:
         if isinstance(found, str):
             report_nothing_released(key, found)
             return False
-        self._loop.settle()
+        self._loop.bind_running_loop()
         return await self._release(found)
 
     def _caller(self) -> object:

@@ -12,28 +12,28 @@ import msgspec
 
 from holdfast import wire
 from holdfast.async_grant import check_retain, check_text
-from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable
+from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
 from holdfast.export import download_event_log
 from holdfast.keys import check_key
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import NodeReportBody, Request, StatusBody
-from holdfast.results.closed import Forced, closed_page_of
-from holdfast.results.explanation import explanation_of
-from holdfast.results.locks import cluster_of, lock_of, page_of
-from holdfast.results.records import history_page_of, wall_ms
-from holdfast.results.reports import report_of
+from holdfast.results.closed import Forced, parse_closed_page
+from holdfast.results.explanation import parse_explanation
+from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
+from holdfast.results.records import parse_history_page, wall_ms
+from holdfast.results.reports import parse_node_report
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from datetime import datetime
 
-    from holdfast.connection.attempts import Answer
     from holdfast.connection.requester import Requester
+    from holdfast.connection.transport import Response
     from holdfast.results.closed import ClosedBy, ClosedPage
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
@@ -67,7 +67,7 @@ class ClusterCalls:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        return cluster_of(await self._read(StatusBody()))
+        return parse_cluster_info(await self._read(StatusBody()))
 
     async def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
         """Fetch the cluster status from every configured endpoint.
@@ -77,7 +77,7 @@ class ClusterCalls:
         """
         self._check_open()
         return await self._query_all_endpoints(
-            StatusBody(), lambda response: cluster_of(response.body)
+            StatusBody(), lambda response: parse_cluster_info(response.body)
         )
 
     async def reports(self) -> dict[str, NodeReport | HoldfastError]:
@@ -88,13 +88,13 @@ class ClusterCalls:
         """
         self._check_open()
 
-        def report(response: Answer) -> NodeReport:
-            return report_of(response.body, response.sent_at, self._ports.clock.now())
+        def report(response: Response) -> NodeReport:
+            return parse_node_report(response.body, response.sent_at, self._ports.clock.now())
 
         return await self._query_all_endpoints(NodeReportBody(), report)
 
     async def _query_all_endpoints(
-        self, request: Request, parse: Callable[[Answer], T]
+        self, request: Request, parse: Callable[[Response], T]
     ) -> dict[str, T | HoldfastError]:
         """Send a request to all endpoints concurrently, without retries or failover."""
         seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
@@ -104,9 +104,9 @@ class ClusterCalls:
             try:
                 response = await transport.attempt(endpoint, request, seconds=seconds)
                 return parse(response) if response.code is None else error_from_response(response)
-            except (NotSent, NoAnswer) as error:
+            except (NotSent, NoResponse) as error:
                 if isinstance(error, NotSent) and not error.may_be_starting:
-                    return unreachable(error)
+                    return unreachable_error(error)
                 return Unreachable(str(error))  # omit the hint on starting a cluster
 
         endpoints = self._settings.endpoints
@@ -126,7 +126,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(key)
-        return lock_of(await self._read(bodies.ReadBody(key)))
+        return parse_lock_info(await self._read(bodies.ReadBody(key)))
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -146,7 +146,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(prefix)
-        return page_of(await self._read(bodies.ReadBody(None, prefix, limit, after)))
+        return parse_lock_page(await self._read(bodies.ReadBody(None, prefix, limit, after)))
 
     async def explain(self, key: str) -> Explanation:
         """Explain what blocks a key.
@@ -163,7 +163,7 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
-        return explanation_of(await self._read(bodies.ExplainBody(key)))
+        return parse_explanation(await self._read(bodies.ExplainBody(key)))
 
     async def closures(
         self,
@@ -190,7 +190,7 @@ class ClusterCalls:
             Unsuitable: The store is Redis.
         """
         check_key(prefix)
-        return closed_page_of(await self._read(bodies.ClosedReadBody(prefix, by, limit, after)))
+        return parse_closed_page(await self._read(bodies.ClosedReadBody(prefix, by, limit, after)))
 
     # -- history and events
 
@@ -217,7 +217,7 @@ class ClusterCalls:
             raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
         check_key(prefix)
         self._check_open()
-        return Watch(self._source(), prefix, after=after, restart=restart)
+        return Watch(self._event_source(), prefix, after=after, restart=restart)
 
     async def history_page(
         self,
@@ -247,7 +247,7 @@ class ClusterCalls:
         """
         check_key(key)
         request = bodies.HistoryBody(key, wall_ms(since), wall_ms(until), after, limit)
-        return history_page_of(await self._read(request))
+        return parse_history_page(await self._read(request))
 
     async def history(
         self,
@@ -295,7 +295,7 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         self._check_open()
-        return download_event_log(self._source(), after)
+        return download_event_log(self._event_source(), after)
 
     # -- for operators
 
@@ -413,12 +413,12 @@ class ClusterCalls:
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
         give_up_at = self._requester.clock.now() + self._settings.timeout
-        response = (await self._requester.ask(request, give_up_at=give_up_at)).response
+        response = (await self._requester.request(request, give_up_at=give_up_at)).response
         if response.code is not None:
             raise error_from_response(response)
         return response.body
 
-    def _source(self) -> EventSource:
+    def _event_source(self) -> EventSource:
         endpoints = Endpoints(self._settings.endpoints, self._ports.draw)
         clock, draw = self._ports.clock, self._ports.draw
         return EventSource(

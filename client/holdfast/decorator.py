@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
-from holdfast.keys import why_no_key
+from holdfast.keys import invalid_key_reason
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -54,13 +54,13 @@ def current_grant() -> Grant:
         ) from None
 
 
-def report_doubt(error: NotAcquired) -> None:
+def warn_if_in_doubt(error: NotAcquired) -> None:
     """Log a warning if a refusal that the caller will not see concerns a key in doubt."""
     if isinstance(error, InDoubt):
         log.warning("%s: the key stays blocked until it is resolved", error)
 
 
-def wait_of(on_held: OnHeld, wait: float | None) -> float | None:
+def resolve_wait(on_held: OnHeld, wait: float | None) -> float | None:
     """Return the wait time in seconds that the `on_held` option implies, or None for no limit."""
     if on_held not in ("raise", "skip", "wait"):
         raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
@@ -73,7 +73,7 @@ def wait_of(on_held: OnHeld, wait: float | None) -> float | None:
     return None
 
 
-def locked_async(
+def wrap_coroutine_in_lock(
     function: Callable[P, Awaitable[R]],
     templates: str | Sequence[str],
     lock_for: Callable[[list[str]], AbstractAsyncContextManager[Grant]],
@@ -84,7 +84,7 @@ def locked_async(
         raise TypeError(
             f"{function_name(function)} is not an `async def`; use a client from holdfast.connect_sync"
         )
-    keys_for = Keys(function, templates)
+    keys_for = KeyTemplates(function, templates)
 
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
@@ -93,7 +93,7 @@ def locked_async(
                 grant = await stack.enter_async_context(lock_for(keys_for(args, kwargs)))
             except NotAcquired as error:  # of this lock, not from the body
                 if on_held == "skip":
-                    report_doubt(error)
+                    warn_if_in_doubt(error)
                     return None
                 raise
             before = running_grant.set(grant)
@@ -105,18 +105,18 @@ def locked_async(
     return run
 
 
-def locked_blocking(
+def wrap_function_in_lock(
     function: Callable[P, R],
     templates: str | Sequence[str],
     lock_for: Callable[[list[str]], AbstractContextManager[Grant]],
     on_held: OnHeld,
 ) -> Callable[P, R | None]:
     """Wrap a blocking function so that each call runs under a lock."""
-    if runs_later(function):
+    if is_coroutine_or_generator(function):
         raise TypeError(
             f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
         )
-    keys_for = Keys(function, templates)
+    keys_for = KeyTemplates(function, templates)
 
     @functools.wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
@@ -125,7 +125,7 @@ def locked_blocking(
                 grant = stack.enter_context(lock_for(keys_for(args, kwargs)))
             except NotAcquired as error:
                 if on_held == "skip":
-                    report_doubt(error)
+                    warn_if_in_doubt(error)
                     return None
                 raise
             before = running_grant.set(grant)
@@ -137,7 +137,7 @@ def locked_blocking(
     return run
 
 
-def runs_later(function: Callable[..., object]) -> bool:
+def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
     """Return whether calling `function` only creates a coroutine or a generator."""
     return (
         inspect.iscoroutinefunction(function)
@@ -146,7 +146,7 @@ def runs_later(function: Callable[..., object]) -> bool:
     )
 
 
-class Keys:
+class KeyTemplates:
     """Templates such as `"customers/{customer}"` that build lock keys from the arguments of a function."""
 
     def __init__(self, function: Callable[..., object], templates: str | Sequence[str]) -> None:
@@ -232,7 +232,7 @@ class Keys:
         text = str(value)
         if not text:
             raise ValueError(f"{path} is empty: every such call would share one lock")
-        if (why_not := why_no_key(text)) is not None:
+        if (why_not := invalid_key_reason(text)) is not None:
             raise ValueError(f"{path} {why_not}")
         return text
 

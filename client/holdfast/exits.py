@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 if TYPE_CHECKING:
     from types import FrameType
 
-EXIT_STATUS: Final = 128 + signal.SIGTERM
+SIGTERM_EXIT_STATUS: Final = 128 + signal.SIGTERM
 """The exit status that a shell reports for a process killed by SIGTERM."""
 
 
@@ -50,4 +50,4 @@ def _exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:
     # A second signal during the unwinding must not interrupt the releasing; the sender has SIGKILL if that takes too long.
     signal.signal(number, signal.SIG_IGN)
     terminated.set()
-    sys.exit(EXIT_STATUS)
+    sys.exit(SIGTERM_EXIT_STATUS)

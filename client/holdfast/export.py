@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.retry import FailureKind
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, Refused, Unreachable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from holdfast.connection.attempts import ByteStream
+    from holdfast.connection.transport import ByteStream
     from holdfast.watch import EventSource
 
 CHUNK_TIMEOUT_SECONDS: Final = 15.0
@@ -29,7 +29,7 @@ async def download_event_log(source: EventSource, after: int) -> AsyncIterator[b
     try:
         while chunk := await stream.read(CHUNK_TIMEOUT_SECONDS):
             yield chunk
-    except NoAnswer as error:
+    except NoResponse as error:
         raise Unreachable(f"the history export broke off; run it again: {error}") from error
     finally:
         stream.close()
@@ -42,7 +42,7 @@ async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
         endpoint = source.endpoints.current
         try:
             return await source.transport.open_export(endpoint, after, seconds=ATTEMPT_SECONDS)
-        except (NotSent, NoAnswer) as error:
+        except (NotSent, NoResponse) as error:
             failure: HoldfastError = source.failed(error)
         except Refused as error:
             if error.status < 429:  # every node would refuse

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from holdfast.errors import LockLost, LossCode, NotEnoughTime
 from holdfast.exits import is_failure
-from holdfast.keys import named
+from holdfast.keys import describe_keys
 from holdfast.results.granted import Granted
-from holdfast.runtime.forks import lineage
+from holdfast.runtime.forks import fork_counter
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
 
-STAYS_HERE: Final = (
+NOT_PICKLABLE_MESSAGE: Final = (
     "a held lock cannot be pickled and stays in the process that holds it; pass `grant.fence`, and keep the block open while the "
     "other process works"
 )
@@ -57,6 +57,7 @@ class Grant:
     __slots__ = (
         "_bound",
         "_cancel_bodies",
+        "_checkpoint_number",
         "_clock",
         "_entries",
         "_forks",
@@ -66,7 +67,6 @@ class Grant:
         "_is_unclean_on_error",
         "_lease",
         "_lost",
-        "_notes",
         "_outcome",
         "_recovering",
         "_session",
@@ -153,8 +153,8 @@ class Grant:
         self._lost: tuple[LossCode, str] | None = None
         self._cancel_bodies: list[Callable[[], object]] = []
         self._entries = 1  # the nesting depth of a reentrant lock
-        self._forks = lineage.forks
-        self._notes = 0  # the sequence number of the last checkpoint
+        self._forks = fork_counter.forks
+        self._checkpoint_number = 0  # the sequence number of the last checkpoint
         self._outcome: ReleaseOutcome | None = None  # reported with the release
         self._is_attempt = self._is_unclean_on_error = False
 
@@ -245,7 +245,7 @@ class Grant:
         Returns:
             A lower bound in seconds. It is 0.0 if the hold is uncertain or over, and in a forked child.
         """
-        if self._state != "held" or lineage.forks != self._forks:
+        if self._state != "held" or fork_counter.forks != self._forks:
             return 0.0
         now = self._clock.now()
         left = self._lease.remaining(now)
@@ -313,14 +313,14 @@ class Grant:
         return None if loss is None else loss[0]
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(STAYS_HERE)
+        raise TypeError(NOT_PICKLABLE_MESSAGE)
 
     def __repr__(self) -> str:
         # Keys may be personal data: they are left out.
         state = "lost" if self.is_lost else self._state
         return f"<Grant token={self.token} keys={len(self.keys)} {state} remaining={self.remaining():.3f}s>"
 
-    def _left_by(self, error: BaseException) -> None:
+    def _record_block_error(self, error: BaseException) -> None:
         """Record the exception that exits a block. Only the outermost re-entered block counts, since it may handle the error."""
         if self._entries == 1 and self._outcome != "no_effect" and is_failure(error):
             self.mark_failed()
@@ -328,7 +328,7 @@ class Grant:
     def _loss(self) -> tuple[LossCode, str] | None:
         if self._state != "held":
             return self._lost
-        if lineage.forks != self._forks:
+        if fork_counter.forks != self._forks:
             return LossCode.FORKED, "this process was forked from the one that holds the lock"
         now = self._clock.now()
         if now >= self._lease.deadline:
@@ -341,7 +341,7 @@ class Grant:
             return None
         code, reason = loss
         return LockLost(
-            f"{named(self.keys)} was lost while its body ran: {reason}",
+            f"{describe_keys(self.keys)} was lost while its body ran: {reason}",
             keys=self.keys,
             token=self.token,
             reason=reason,

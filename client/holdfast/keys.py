@@ -20,7 +20,7 @@ KEYS_IN_MESSAGE_MAX: Final = 3
 """The maximum number of keys listed in one message."""
 
 
-def why_no_key(text: str) -> str | None:
+def invalid_key_reason(text: str) -> str | None:
     """Return why a text is not a valid lock key, as a phrase to follow the key, or None if it is valid."""
     if text.isascii() and text.isprintable():
         return "begins or ends with a space" if text.strip(" ") != text else None
@@ -28,8 +28,8 @@ def why_no_key(text: str) -> str | None:
 
     from holdfast.reading import spelling
 
-    if (found := spelling.hidden(text)) is not None:
-        return f"has {spelling.described(found[0])}, which is invisible"
+    if (found := spelling.find_invisible_character(text)) is not None:
+        return f"has {spelling.describe_character(found[0])}, which is invisible"
     if text.strip() != text:
         return "begins or ends with a space"
     if not unicodedata.is_normalized("NFC", text):
@@ -38,7 +38,7 @@ def why_no_key(text: str) -> str | None:
     return None
 
 
-def keys_of(keys: str | Sequence[str]) -> tuple[str, ...]:
+def to_key_tuple(keys: str | Sequence[str]) -> tuple[str, ...]:
     """Return one or more keys as a tuple; raise `ValueError` if there are none, and `TypeError` for a non-string."""
     if isinstance(keys, str):
         return (keys,)
@@ -64,7 +64,7 @@ def check_key(key: object) -> None:
     raise TypeError(f"a key must be text, not {type(key).__name__}: write str(key)")
 
 
-def named(keys: Sequence[str]) -> str:
+def describe_keys(keys: Sequence[str]) -> str:
     """Format the first few keys and a count of the rest for a message."""
     more = len(keys) - KEYS_IN_MESSAGE_MAX
     listed = ", ".join(map(repr, keys[:KEYS_IN_MESSAGE_MAX])) or "the lock"

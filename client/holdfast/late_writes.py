@@ -11,8 +11,8 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request
@@ -20,7 +20,7 @@ from holdfast.protocol.requests import Request
 if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.fencing import Stale
-    from holdfast.sessions.pool import Sessions
+    from holdfast.sessions.pool import SessionPool
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -37,14 +37,14 @@ REPORT_TIMEOUT_SECONDS: Final = 1.0
 class LateWriteReporter:
     """Sends one client's reports of stale writes, on its event loop."""
 
-    def __init__(self, requester: Requester, sessions: Sessions) -> None:
+    def __init__(self, requester: Requester, sessions: SessionPool) -> None:
         self._requester = requester
         self._sessions = sessions
         self._reported: dict[tuple[str, int], None] = {}
         self._in_flight: set[str] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def tell(self, stale: Stale) -> None:
+    def report(self, stale: Stale) -> None:
         """Report a rejected stale write to all nodes in the background."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # the previous loop's tasks ended with it
@@ -76,7 +76,7 @@ class LateWriteReporter:
             response = await self._requester.transport.attempt(
                 endpoint, request, seconds=REPORT_TIMEOUT_SECONDS
             )
-        except (NotSent, NoAnswer, HoldfastError) as error:
+        except (NotSent, NoResponse, HoldfastError) as error:
             log.debug("cannot report a refused late write to %s: %s", endpoint, error)
             return
         if response.code == wire.Code.NOT_FOUND:  # an older node, or the memory store

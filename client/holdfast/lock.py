@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from holdfast.grant import STAYS_HERE
+from holdfast.grant import NOT_PICKLABLE_MESSAGE
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -109,7 +109,7 @@ class Lock(Generic[G]):
             raise RuntimeError("the lock was not entered")
         self._grant = self._task = None
         if exc is not None:
-            grant._left_by(exc)
+            grant._record_block_error(exc)
         if grant._entries > 1:
             grant._cancel_bodies.remove(self._cancel)
         else:
@@ -131,7 +131,7 @@ class Lock(Generic[G]):
         self,
     ) -> tuple[type[Lock[G]], tuple[Acquirer, tuple[str, ...], LockOptions]]:
         if self._task is not None:
-            raise TypeError(STAYS_HERE)
+            raise TypeError(NOT_PICKLABLE_MESSAGE)
         return type(self), (self._client, self._keys, self._options)
 
     def __repr__(self) -> str:

@@ -13,7 +13,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast.async_grant import check_retain, store_result
-from holdfast.decorator import Keys, function_name, running_grant, runs_later
+from holdfast.decorator import KeyTemplates, function_name, is_coroutine_or_generator, running_grant
 from holdfast.errors import (
     AlreadyDone,
     BadRequest,
@@ -112,7 +112,9 @@ class OnceFunction:
         further = options.pop("lock", None) or ()
         self._function = function
         self._name = function_name(function)
-        self._keys = Keys(function, [key, *([further] if isinstance(further, str) else further)])
+        self._keys = KeyTemplates(
+            function, [key, *([further] if isinstance(further, str) else further)]
+        )
         self._digest = PayloadDigest(function, options.pop("payload", None))
         self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
         self._no_effect = _exception_classes(options.pop("no_effect", ()))
@@ -120,7 +122,7 @@ class OnceFunction:
         self._lock_keywords = options
         self._async_options = self._options_for(lock_options(options))
         self._scope = local_classes(function)
-        if runs_later(function) and not inspect.iscoroutinefunction(function):
+        if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(
                 f"{self._name} is a generator, so its body would run outside the lock; return a list instead"
             )
@@ -210,9 +212,9 @@ class OnceFunction:
 
     @functools.cached_property
     def _blocking_options(self) -> Callable[[str], AttemptOptions]:
-        from holdfast.blocking.callbacks import OnAThread  # that package imports this module
+        from holdfast.blocking.callbacks import ThreadedCallback  # that package imports this module
 
-        return self._options_for(lock_options(self._lock_keywords, run=OnAThread))
+        return self._options_for(lock_options(self._lock_keywords, run=ThreadedCallback))
 
     def _options_for(self, options: LockOptions) -> Callable[[str], AttemptOptions]:
         """Return a function that adds the digest of a call to `options`."""
@@ -283,7 +285,7 @@ def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) ->
     name = function_name(function)
     if not callable(recover):
         raise TypeError(f"recover must be a function, not {recover!r}")
-    if runs_later(recover) and not inspect.iscoroutinefunction(function):
+    if is_coroutine_or_generator(recover) and not inspect.iscoroutinefunction(function):
         raise TypeError(f"{name} is a blocking function, so its recover must be one too")
     signature = inspect.signature(function)
     bound = signature.bind_partial()

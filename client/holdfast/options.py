@@ -22,7 +22,7 @@ from holdfast import wire
 from holdfast.grant import NO_HOOKS, Hooks
 from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
-from holdfast.runtime.contexts import check_note
+from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.values import value
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class LockOptions:
         check_wait(self.wait)
         check_time_limit("max_hold", self.max_hold)
         check_time_limit("progress_within", self.progress_within)
-        check_note(self.context)
+        check_context_label(self.context)
         _check_mode(self.mode, self.limit)
         _check_unclean(self.on_unclean, self.delay)
 
@@ -132,7 +132,7 @@ class LockOptions:
     @property
     def hooks(self) -> Hooks:
         """The callbacks of this lock."""
-        return hooks_of(self.on_at_risk, self.on_lost)
+        return build_hooks(self.on_at_risk, self.on_lost)
 
     @property
     def is_bounded(self) -> bool:
@@ -211,7 +211,7 @@ def _wait_only_options(wait: float) -> LockOptions:
     return LockOptions(wait=wait)
 
 
-def shows_options(call: C) -> C:
+def document_lock_options(call: C) -> C:
     """Decorate a method so that `help()` and `inspect.signature` list every lock option instead of `**keywords`."""
     signature = inspect.signature(call)
     own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
@@ -226,7 +226,7 @@ def shows_options(call: C) -> C:
     return call
 
 
-def hooks_of(
+def build_hooks(
     on_at_risk: Callable[[Grant, float], object] | None, on_lost: Callable[[Grant], object] | None
 ) -> Hooks:
     """Bundle the optional `on_at_risk` and `on_lost` callbacks of a client or a lock."""

@@ -12,12 +12,12 @@ import secrets
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.attempts import Transport
 from holdfast.connection.credentials import TlsFiles, tls_files_of
 from holdfast.connection.http import Encoding, parse_endpoints
+from holdfast.connection.transport import Transport
 from holdfast.grant import Hooks
 from holdfast.options import check_ttl, is_number
-from holdfast.protocol.bearer import why_no_bearer
+from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store
@@ -111,7 +111,7 @@ def settings_of(
         raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
     if encoding not in ("json", "msgpack"):
         raise ValueError(f"encoding must be 'json' or 'msgpack', not {encoding!r}")
-    if token is not None and (reason := why_no_bearer(token)) is not None:
+    if token is not None and (reason := find_bearer_token_error(token)) is not None:
         raise ValueError(f"the bearer token {reason}")
     given: object = endpoints
     if given is None:

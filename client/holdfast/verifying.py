@@ -96,7 +96,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
     Raises:
         Tampered: The export is malformed, incomplete or altered.
     """
-    reader = _Reader(lines)
+    reader = _ExportReader(lines)
     head = reader.expect_line("trail")
     if head.get("format") != FORMAT:
         raise reader.tampered_error(f"format {head.get('format')!r} is not known to this version")
@@ -117,11 +117,11 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         if block.get("before") != before:
             raise reader.tampered_error("the block does not follow the previous block's hash")
         count = _read_integer(reader, block, "count")
-        packed = [_packed(reader, revision + offset) for offset in range(count)]
+        packed = [_read_hashed_fields(reader, revision + offset) for offset in range(count)]
         revision += count
         if kind == "open":
             break
-        before = _chained(before, reader.block, packed)
+        before = _block_hash(before, reader.block, packed)
         if block.get("hash") != before:
             raise reader.tampered_error("the block's records do not match its hash")
         blocks += 1
@@ -146,7 +146,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
     )
 
 
-class _Reader:
+class _ExportReader:
     """A reader of JSON lines that tracks the current line number and block."""
 
     def __init__(self, lines: Iterable[str | bytes]) -> None:
@@ -213,7 +213,7 @@ def _strip_bom(line: str | bytes) -> str | bytes:
     return line.removeprefix(codecs.BOM_UTF8)
 
 
-def _packed(reader: _Reader, revision: int) -> list[Any]:
+def _read_hashed_fields(reader: _ExportReader, revision: int) -> list[Any]:
     """Read the next record, check its revision, and return the values that are hashed."""
     record = reader.next()
     if record.get("revision") != revision:
@@ -228,20 +228,20 @@ def _packed(reader: _Reader, revision: int) -> list[Any]:
     return members
 
 
-def _chained(before: str, first: int, records: list[list[Any]]) -> str:
+def _block_hash(before: str, first: int, records: list[list[Any]]) -> str:
     packed: bytes = msgpack.packb(records, unicode_errors="surrogatepass")
     data = bytes.fromhex(before) + first.to_bytes(8, "big") + packed
     return hashlib.blake2b(data, digest_size=32).hexdigest()
 
 
-def _read_integer(reader: _Reader, line: dict[str, Any], name: str) -> int:
+def _read_integer(reader: _ExportReader, line: dict[str, Any], name: str) -> int:
     value = line.get(name)
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**53:
         raise reader.tampered_error(f"{name} is not a non-negative integer")
     return value
 
 
-def _read_hash(reader: _Reader, line: dict[str, Any], name: str) -> str:
+def _read_hash(reader: _ExportReader, line: dict[str, Any], name: str) -> str:
     value = line.get(name)
     try:
         if isinstance(value, str) and len(bytes.fromhex(value)) == 32:

@@ -11,9 +11,9 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from holdfast.connection import retry
-from holdfast.connection.attempts import EventTransport, NoAnswer, NotSent
-from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable
+from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
 from holdfast.connection.retry import FailureKind
+from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.errors import (
     BadRequest,
     HoldfastError,
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
 
-    from holdfast.connection.attempts import EventFeed, Transport
     from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.transport import EventFeed, Transport
     from holdfast.runtime.clock import Clock
 
 Event: TypeAlias = Record | Restarted
@@ -74,13 +74,13 @@ class EventSource:
         self._draw = draw
         self._policy = retry.RetryPolicy()
 
-    def failed(self, error: NotSent | NoAnswer) -> Unreachable:
+    def failed(self, error: NotSent | NoResponse) -> Unreachable:
         """Record a failed attempt and return the error to raise if no retry follows."""
-        if isinstance(error, NoAnswer):
+        if isinstance(error, NoResponse):
             self._lasting_failures = 0
             return Unreachable(str(error))
         self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
-        return unreachable(error)
+        return unreachable_error(error)
 
     async def pause(self, failure: FailureKind, attempts: int, give_up_at: float) -> bool:
         """Back off before the next attempt; return False if it is time to give up."""
@@ -177,7 +177,7 @@ class Watch:
             records = await feed.read(IDLE_TIMEOUT_SECONDS)
         except NoLongerKept as error:
             self._handle_gap(error.detail, error.first_revision)
-        except (NoAnswer, Refused):
+        except (NoResponse, Refused):
             self._fail_over()
         else:
             self._failures = 0
@@ -207,7 +207,7 @@ class Watch:
             feed = await self._source.transport.open_feed(
                 endpoint, self._prefix, self._received, seconds=ATTEMPT_SECONDS
             )
-        except (NotSent, NoAnswer) as failed:
+        except (NotSent, NoResponse) as failed:
             return self._source.failed(failed)
         except NoLongerKept as error:
             self._handle_gap(error.detail, error.first_revision)

@@ -20,7 +20,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.fencing.statements import DIALECTS
-from holdfast.stores.address import sql_address
+from holdfast.stores.address import normalize_sql_url
 from holdfast.stores.sql import engines
 from holdfast_ledger.errors import CommitUnknown, UnsafeFile
 
@@ -70,7 +70,7 @@ class Database:
         """
         if isinstance(target, str) and "://" not in target and target != ":memory:":
             target = Path(target)
-        url = _file_url(target) if isinstance(target, Path) else make_url(sql_address(target))
+        url = _file_url(target) if isinstance(target, Path) else make_url(normalize_sql_url(target))
         self.dialect: Final[str] = url.get_backend_name()
         if self.dialect not in DIALECTS:
             raise NotImplementedError(
@@ -92,7 +92,7 @@ class Database:
 
     def read(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in a read transaction whose statements all see the same snapshot."""
-        options: dict[str, Any] = {engines.READS: True}
+        options: dict[str, Any] = {engines.READ_ONLY_OPTION: True}
         if self.dialect == "postgresql":
             # READ COMMITTED would take a new snapshot per statement; SQLite keeps one by default.
             options |= {"isolation_level": "REPEATABLE READ", "postgresql_readonly": True}
@@ -141,7 +141,7 @@ def _commit(transaction: RootTransaction) -> None:
 
 def _is_transient(error: DBAPIError) -> bool:
     """Return whether a database error is safe to retry: a closed connection, deadlock or serialization failure."""
-    return error.connection_invalidated or engines.state_of(error) in _TRANSIENT_SQLSTATES
+    return error.connection_invalidated or engines.get_sqlstate(error) in _TRANSIENT_SQLSTATES
 
 
 def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:

@@ -55,7 +55,7 @@ class Right(StrEnum):
     """Permission to administer the cluster; it cannot be limited to key prefixes."""
 
 
-class AccessError(ValueError):
+class AccessConfigError(ValueError):
     """An invalid setting in the `access` configuration; `where` is its path within that section."""
 
     def __init__(self, where: str, detail: str) -> None:
@@ -74,19 +74,19 @@ class Identity:
     name: str | None
     rights: Mapping[Right, tuple[str, ...]]
 
-    def has(self, right: Right) -> bool:
+    def has_right(self, right: Right) -> bool:
         """Return whether this identity has the permission for at least one key."""
         return right in self.rights
 
-    def may(self, right: Right, key: str) -> bool:
+    def can_access(self, right: Right, key: str) -> bool:
         """Return whether this identity has the permission for `key`."""
         return key.startswith(self.rights.get(right, ()))
 
-    def may_all(self, right: Right) -> bool:
+    def can_access_all_keys(self, right: Right) -> bool:
         """Return whether this identity has the permission for every possible key."""
         return self.rights.get(right) == ("",)
 
-    def within(self, right: Right, prefix: str) -> tuple[str, ...]:
+    def permitted_prefixes(self, right: Right, prefix: str) -> tuple[str, ...]:
         """Return the sorted prefixes that cover exactly the keys under `prefix` for which the permission is granted."""
         granted = self.rights.get(right, ())
         if prefix.startswith(granted):
@@ -94,12 +94,12 @@ class Identity:
         return tuple(each for each in granted if each.startswith(prefix))
 
 
-EVERYBODY: Final = Identity(None, dict.fromkeys(Right, ("",)))
+UNRESTRICTED_IDENTITY: Final = Identity(None, dict.fromkeys(Right, ("",)))
 """The identity with all permissions that every client gets when access control is disabled."""
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class IdentityRegistry:
     """The cluster's client identities, indexed by bearer token digest and certificate name."""
 
     identities: tuple[Identity, ...]
@@ -110,7 +110,7 @@ class Access:
     )
     by_certificate: Mapping[str, Identity] = field(default_factory=dict, repr=False)
 
-    def of_bearer(self, token: bytes) -> Identity | None:
+    def identify_by_token(self, token: bytes) -> Identity | None:
         """Return the identity that owns a bearer token, or None."""
         digest = hashlib.sha256(token).digest()
         # The lookup's timing may leak the first bytes of a stored digest. That makes no token easier to guess,
@@ -121,7 +121,7 @@ class Access:
                 found = identity
         return found
 
-    def of_certificate(self, names: Iterable[str]) -> Identity | None:
+    def identify_by_certificate(self, names: Iterable[str]) -> Identity | None:
         """Return the identity that matches a certificate's names, or None if none or several match."""
         found = {
             identity.name: identity for name in names if (identity := self.by_certificate.get(name))
@@ -129,41 +129,43 @@ class Access:
         return next(iter(found.values())) if len(found) == 1 else None
 
 
-class GrantFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class PermissionSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One `may` entry in cluster.yml: permissions and the key prefixes that they apply to."""
 
     rights: list[str]
     prefixes: list[str] | None = None
 
 
-class IdentityFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class IdentitySettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One client identity as written in cluster.yml, before validation."""
 
     name: str
     bearer_sha256: list[str] = []
     certificate_names: list[str] = []
-    may: list[GrantFile] = []
+    may: list[PermissionSettings] = []
 
 
-class AccessFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class AccessSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The `access` section as written in cluster.yml, before validation."""
 
-    identities: list[IdentityFile]
+    identities: list[IdentitySettings]
     metrics_open: bool = False
 
 
-def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
-    """Validate the `access` configuration and index its identities, or raise `AccessError`.
+def parse_access(configured: AccessSettings, *, by_certificate: bool) -> IdentityRegistry:
+    """Validate the `access` configuration and index its identities, or raise `AccessConfigError`.
 
     `by_certificate` states whether the server requests client certificates.
     """
     if not configured.identities:
-        raise AccessError(
+        raise AccessConfigError(
             ".identities",
             "is empty, so every client would be rejected; add an identity or remove the access section",
         )
     if len(configured.identities) > IDENTITIES_MAX:
-        raise AccessError(".identities", f"has more than {IDENTITIES_MAX} entries; remove some")
+        raise AccessConfigError(
+            ".identities", f"has more than {IDENTITIES_MAX} entries; remove some"
+        )
     identities: list[Identity] = []
     names: set[str] = set()
     digests: dict[bytes, Identity] = {}
@@ -172,7 +174,7 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
         where = f".identities[{number}]"
         identity = _parse_identity(where, each)
         if each.name in names:
-            raise AccessError(
+            raise AccessConfigError(
                 f"{where}.name", f"{each.name!r} is already the name of another identity"
             )
         names.add(each.name)
@@ -185,58 +187,62 @@ def checked(configured: AccessFile, *, by_certificate: bool) -> Access:
             detail = (
                 "require http_tls with a ca; without it, client certificates are never requested"
             )
-            raise AccessError(f"{where}.certificate_names", detail)
+            raise AccessConfigError(f"{where}.certificate_names", detail)
         if not each.bearer_sha256 and not each.certificate_names:
             detail = "has no credentials; set bearer_sha256 (holdfast credential new) or certificate_names"
-            raise AccessError(where, f"{each.name!r} {detail}")
+            raise AccessConfigError(where, f"{each.name!r} {detail}")
     index: dict[bytes, tuple[tuple[bytes, Identity], ...]] = {}
     for digest, identity in digests.items():
         index[digest[:_DIGEST_PREFIX_BYTES]] = (
             *index.get(digest[:_DIGEST_PREFIX_BYTES], ()),
             (digest, identity),
         )
-    return Access(tuple(identities), configured.metrics_open, index, certificates)
+    return IdentityRegistry(tuple(identities), configured.metrics_open, index, certificates)
 
 
-def _parse_identity(where: str, configured: IdentityFile) -> Identity:
+def _parse_identity(where: str, configured: IdentitySettings) -> Identity:
     if not _NAME_PATTERN.fullmatch(configured.name):
-        raise AccessError(
+        raise AccessConfigError(
             f"{where}.name", f"{configured.name!r} is not a valid identity name: use {_NAME_RULE}"
         )
     granted: dict[Right, set[str]] = {}
     for number, grant in enumerate(configured.may):
         here = f"{where}.may[{number}]"
         if not grant.rights:
-            raise AccessError(f"{here}.rights", f"is empty; list one or more of {', '.join(Right)}")
+            raise AccessConfigError(
+                f"{here}.rights", f"is empty; list one or more of {', '.join(Right)}"
+            )
         prefixes = _parse_prefixes(here, grant)
         for name in grant.rights:
             if name not in list(Right):
-                raise AccessError(
+                raise AccessConfigError(
                     f"{here}.rights",
                     f"{name!r} is not a known right; use one of {', '.join(Right)}",
                 )
             right = Right(name)
             if right is Right.ADMIN and grant.prefixes is not None:
                 detail = "admin cannot be limited to key prefixes; grant it in a separate entry without prefixes"
-                raise AccessError(f"{here}.prefixes", detail)
+                raise AccessConfigError(f"{here}.prefixes", detail)
             granted.setdefault(right, set()).update(prefixes)
     rights = {right: _drop_covered_prefixes(prefixes) for right, prefixes in granted.items()}
     for right, shortest in rights.items():
         if len(shortest) > PREFIXES_MAX:
-            raise AccessError(f"{where}.may", f"{right} has more than {PREFIXES_MAX} prefixes")
+            raise AccessConfigError(
+                f"{where}.may", f"{right} has more than {PREFIXES_MAX} prefixes"
+            )
     return Identity(configured.name, rights)
 
 
-def _parse_prefixes(where: str, grant: GrantFile) -> list[str]:
+def _parse_prefixes(where: str, grant: PermissionSettings) -> list[str]:
     """Validate and return the key prefixes of a permission entry; omitted prefixes mean every key."""
     if grant.prefixes is None:
         return [""]
     if not grant.prefixes:
-        raise AccessError(f"{where}.prefixes", "is empty; leave it out to grant every key")
+        raise AccessConfigError(f"{where}.prefixes", "is empty; leave it out to grant every key")
     for prefix in grant.prefixes:
         if not 1 <= len(prefix.encode()) <= wire.KEY_BYTES_MAX:
             detail = f"must each be 1 to {wire.KEY_BYTES_MAX} bytes long; omit prefixes to grant every key"
-            raise AccessError(f"{where}.prefixes", detail)
+            raise AccessConfigError(f"{where}.prefixes", detail)
     return grant.prefixes
 
 
@@ -253,14 +259,14 @@ def _add_digests(
     where: str, configured: list[str], identity: Identity, digests: dict[bytes, Identity]
 ) -> None:
     if len(configured) > DIGESTS_MAX:
-        raise AccessError(where, f"has more than {DIGESTS_MAX} entries; remove some")
+        raise AccessConfigError(where, f"has more than {DIGESTS_MAX} entries; remove some")
     for text in map(str.strip, configured):
         if not _DIGEST_PATTERN.fullmatch(text):
             # The value is not echoed, because it may be the token itself.
             detail = "has an entry that is not a SHA-256 digest of 64 hexadecimal digits (holdfast credential new prints one)"
-            raise AccessError(where, detail)
+            raise AccessConfigError(where, detail)
         if digests.setdefault(bytes.fromhex(text), identity) is not identity:
-            raise AccessError(
+            raise AccessConfigError(
                 where, "has the credential of another identity; give each identity its own token"
             )
 
@@ -269,13 +275,17 @@ def _add_certificate_names(
     where: str, configured: list[str], identity: Identity, certificates: dict[str, Identity]
 ) -> None:
     if len(configured) > CERTIFICATE_NAMES_MAX:
-        raise AccessError(where, f"has more than {CERTIFICATE_NAMES_MAX} entries; remove some")
+        raise AccessConfigError(
+            where, f"has more than {CERTIFICATE_NAMES_MAX} entries; remove some"
+        )
     for text in configured:
         name = text if "://" in text else text.lower()
         if not name or "*" in name:
-            raise AccessError(
+            raise AccessConfigError(
                 where,
                 f"{text!r} is not a valid certificate name; names are compared exactly, without wildcards",
             )
         if certificates.setdefault(name, identity) is not identity:
-            raise AccessError(where, f"{text!r} is already a certificate name of another identity")
+            raise AccessConfigError(
+                where, f"{text!r} is already a certificate name of another identity"
+            )

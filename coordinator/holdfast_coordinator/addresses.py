@@ -14,7 +14,7 @@ import dataclasses
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.config import ClusterConfig, ConfigError, load
-from holdfast_coordinator.node.types import AdminRefused, Moved
+from holdfast_coordinator.node.types import AdminRefused, MovedMember
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,7 +26,7 @@ Changes to other settings take effect at the next start.
 """
 
 
-class AddressFile:
+class ConfigAddressBook:
     """A node's source of peer addresses, reloadable from cluster.yml."""
 
     def __init__(self, config: ClusterConfig, name: str, environ: Mapping[str, str]) -> None:
@@ -39,7 +39,7 @@ class AddressFile:
         """The version number of the address configuration in use."""
         return self._config.epoch
 
-    def reread(self, connected: frozenset[str]) -> tuple[Moved, ...]:
+    def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
         """Reload cluster.yml and return the changed peer addresses, or raise `AdminRefused`."""
         try:
             new = load(self._config.file, self._environ)
@@ -53,7 +53,7 @@ class AddressFile:
 
 def find_address_changes(
     old: ClusterConfig, new: ClusterConfig, me: str, connected: frozenset[str]
-) -> tuple[Moved, ...]:
+) -> tuple[MovedMember, ...]:
     """Return the peer addresses that differ between two configurations.
 
     Raises `AdminRefused` if a running node may not apply the change.
@@ -85,7 +85,7 @@ def find_address_changes(
         if name in connected:
             raise _conflict_error(new, f"{name} is connected at its old address; stop it first")
     return tuple(
-        Moved(name, new.http_url(after[name]), str(raft), (raft.host, raft.port))
+        MovedMember(name, new.http_url(after[name]), str(raft), (raft.host, raft.port))
         for name in (*moved, *others)
         for raft in (after[name].raft,)
     )

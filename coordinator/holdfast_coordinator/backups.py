@@ -28,7 +28,7 @@ from holdfast.table import (
 )
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import seeding
 
@@ -126,9 +126,11 @@ def _write_data_directories(
     directories = {
         node.name: node.data_dir if data_dir is None else data_dir / node.name for node in wanted
     }
-    seed = seeding.Seed(config.cluster_id, index, term, machine.snapshot())
+    seed = seeding.InitialState(config.cluster_id, index, term, machine.snapshot())
     try:
-        info = seeding.seed_all(seed, directories, [node.name for node in config.nodes])
+        info = seeding.seed_data_directories(
+            seed, directories, [node.name for node in config.nodes]
+        )
     except EngineFailure as failure:
         raise BackupError(str(failure)) from failure
     for where in directories.values():
@@ -171,11 +173,11 @@ def _is_listening(host: str, port: int) -> bool:
         return False
 
 
-def _read_backup(path: Path) -> tuple[snapshots.Header, bytes]:
+def _read_backup(path: Path) -> tuple[snapshots.SnapshotHeader, bytes]:
     """Read a backup's header and lock state, dropping its membership, which cluster.yml replaces."""
     try:
         header, payload = snapshots.inspect(path)
-        return header, unwrap(payload)[1]
+        return header, split_snapshot_payload(payload)[1]
     except (ValueError, OSError) as error:
         raise BackupError(f"{path}: {error}") from error
 

@@ -10,19 +10,19 @@ import json
 from pathlib import Path
 
 from holdfast_coordinator.config import ClusterConfig
-from holdfast_coordinator.raft.membership.peers import PEERS_NAME, is_founded
+from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, is_bootstrapped
 
 
 def is_new_cluster(config: ClusterConfig) -> bool:
     """Return whether no node's data directory belongs to a cluster yet."""
-    return not any(is_founded(node.data_dir) for node in config.nodes)
+    return not any(is_bootstrapped(node.data_dir) for node in config.nodes)
 
 
 def find_startup_deadlock(config: ClusterConfig) -> str | None:
     """Return an error message if nodes await admission but no cluster exists to admit them, or None."""
     directories = [node.data_dir for node in config.nodes]
     waiting = [each for each in directories if is_awaiting_admission(each)]
-    if not waiting or any(is_founded(each) and each not in waiting for each in directories):
+    if not waiting or any(is_bootstrapped(each) and each not in waiting for each in directories):
         return None
     return f"no node here belongs to a cluster. {format_bootstrap_advice(*waiting)}"
 
@@ -30,7 +30,7 @@ def find_startup_deadlock(config: ClusterConfig) -> str | None:
 def is_awaiting_admission(directory: Path) -> bool:
     """Return whether a data directory was created without `--bootstrap` and has not joined a cluster."""
     try:
-        line = (directory / PEERS_NAME).read_bytes().rpartition(b" ")[0]
+        line = (directory / PEERS_FILE_NAME).read_bytes().rpartition(b" ")[0]
         found = json.loads(line)
         return not found["founding"] and not found["known"]
     except (KeyError, ValueError, OSError):
@@ -51,7 +51,7 @@ def find_bootstrap_error(config: ClusterConfig, node: str) -> str | None:
 
     The flag has no effect on an initialized directory, so it is allowed there.
     """
-    if config.incarnation == 0 or (config.node(node).data_dir / PEERS_NAME).exists():
+    if config.incarnation == 0 or (config.node(node).data_dir / PEERS_FILE_NAME).exists():
         return None
     return (
         f"{config.file} sets incarnation {config.incarnation}, which requires a restore instead of --bootstrap: run "

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from holdfast_coordinator.config import HttpLimits
 
-RESERVED: Final = 256
+RESERVED_DESCRIPTORS: Final = 256
 """File descriptors reserved for the journal, snapshots, connections to up to nine peers, and the interpreter."""
 
 LOW_CONNECTION_LIMIT: Final = 2_000
@@ -42,13 +42,13 @@ def raise_limit() -> int:
     return soft
 
 
-def within(limits: HttpLimits, descriptors: int) -> HttpLimits:
+def cap_connection_limits(limits: HttpLimits, descriptors: int) -> HttpLimits:
     """Return `limits` with the connection limits reduced to fit the available file descriptors.
 
     A process with very few descriptors keeps half for itself. After a reduction, one client address gets at most half
     of the connections.
     """
-    room = max(1, descriptors - min(RESERVED, descriptors // 2))
+    room = max(1, descriptors - min(RESERVED_DESCRIPTORS, descriptors // 2))
     if limits.connections_max <= room:
         return limits
     per_peer = min(limits.connections_per_peer_max, max(1, room // 2))

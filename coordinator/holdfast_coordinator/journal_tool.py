@@ -17,13 +17,13 @@ from holdfast.table import decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
+    ENTRY_APPLICATION,
     ENTRY_NO_OP,
-    ENTRY_OWN,
     MessageError,
     parse_admission,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.storage.verification import inspect
+from holdfast_coordinator.raft.storage.verification import inspect_journal
 
 SESSION_CHARS_SHOWN = 6
 
@@ -35,7 +35,7 @@ class CorruptJournalError(ValueError):
 def verify(path: Path) -> dict[str, Any]:
     """Verify the journal in the data directory `path` and return a summary, or raise `CorruptJournalError`."""
     try:
-        found = inspect(path)
+        found = inspect_journal(path)
     except EngineFailure as failure:
         raise CorruptJournalError(str(failure)) from failure
     fields = dataclasses.asdict(dataclasses.replace(found, entries=()))
@@ -52,7 +52,7 @@ def dump(path: Path, first: int | None = None, last: int | None = None) -> Itera
     Raises `CorruptJournalError` before the first entry if the journal is unreadable.
     """
     try:
-        entries = inspect(path).entries
+        entries = inspect_journal(path).entries
     except EngineFailure as failure:
         raise CorruptJournalError(str(failure)) from failure
     for entry in entries:
@@ -71,7 +71,7 @@ def _describe_entry(entry: tuple[bytes, int, int]) -> dict[str, Any]:
         except MessageError:
             return described | {"type": "unknown"}
         return described | {"type": "node replaced", "node": node, "directory": directory}
-    batch = decode_entry(command[1:]) if command[:1] == ENTRY_OWN else EMPTY_ENTRY
+    batch = decode_entry(command[1:]) if command[:1] == ENTRY_APPLICATION else EMPTY_ENTRY
     if batch is EMPTY_ENTRY:
         return described | {"type": "unknown"}
     operations = [

@@ -119,7 +119,7 @@ class LocalCluster:
         process.send_signal(number)
         await process.wait()
 
-    async def ended(self, name: str) -> int:
+    async def wait_for_exit(self, name: str) -> int:
         """Wait for a node to exit by itself and return its exit status (negative for a signal)."""
         status = await self._processes[name].wait()
         del self._processes[name]
@@ -133,7 +133,7 @@ class LocalCluster:
         """Start stopped nodes and wait until they are ready, which requires a quorum."""
         await self._start(names)
 
-    async def start_unready(self, name: str, *options: str) -> None:
+    async def start_without_waiting(self, name: str, *options: str) -> None:
         """Start a node without waiting for it to become ready."""
         await self._spawn(name, *options)
 
@@ -146,7 +146,7 @@ class LocalCluster:
         self.config_path.write_text("\n".join([*lines, f"epoch: {epoch}", ""]))
         self._http[name], self._raft[name] = http, raft
 
-    def write_another(self, name: str) -> None:
+    def add_node_to_config(self, name: str) -> None:
         """Add a node to cluster.yml, so that it can be started and joined with `holdfast members add`."""
         http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
         self.names, self._http[name], self._raft[name] = (*self.names, name), http, raft

@@ -24,7 +24,7 @@ Format = Literal["auto", "json", "console"]
 Level = Literal["debug", "info", "warning", "error"]
 
 
-class LogFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class LogSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The `log` section of cluster.yml."""
 
     format: Format = "auto"
@@ -36,7 +36,7 @@ class LogFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The lowest severity that is logged: `info` includes cluster events, `warning` only what needs attention."""
 
 
-def chosen_format(environ: Mapping[str, str], configured: Format) -> Format:
+def resolve_log_format(environ: Mapping[str, str], configured: Format) -> Format:
     """Return the log format from the environment if set, else the configured one.
 
     Raises ValueError for an unknown format.
@@ -50,7 +50,7 @@ def chosen_format(environ: Mapping[str, str], configured: Format) -> Format:
     raise ValueError(f"{ENV_FORMAT} is {override!r}; it may be auto, json or console")
 
 
-def configure(settings: LogFile, node: str, stream: TextIO | None = None) -> None:
+def configure(settings: LogSettings, node: str, stream: TextIO | None = None) -> None:
     """Send all logging to `stream` (default: standard error), tagged with the node's name.
 
     Call it once per node process.

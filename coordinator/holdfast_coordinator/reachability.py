@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.types import Address, NodeConfig
 
 
-async def only_here(node: NodeConfig) -> list[Address]:
+async def find_loopback_hostnames(node: NodeConfig) -> list[Address]:
     """Return the node's addresses whose host names resolve to loopback on this machine.
 
     Debian, for example, maps the machine's own name to 127.0.1.1 in /etc/hosts.

@@ -15,11 +15,11 @@ from collections.abc import Callable
 import structlog
 
 from holdfast.runtime.boot_clock import boot_ns
-from holdfast.table import Levels
-from holdfast.table.levels import HIGHEST
+from holdfast.table import FormatLevelRange
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.limits import digest
 from holdfast_coordinator import descriptors, logs
-from holdfast_coordinator.addresses import AddressFile
+from holdfast_coordinator.addresses import ConfigAddressBook
 from holdfast_coordinator.bootstrap_check import (
     find_bootstrap_error,
     format_bootstrap_advice,
@@ -27,18 +27,18 @@ from holdfast_coordinator.bootstrap_check import (
 )
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
-from holdfast_coordinator.http import HttpFailure, HttpServer, Metrics, start_http
+from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.node import Node, compaction
-from holdfast_coordinator.node.gc_tuning import Collector
+from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.node import why_not_readable
-from holdfast_coordinator.node.readiness import ReadinessLog, sentence
-from holdfast_coordinator.node.vitals import VitalSigns
+from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
+from holdfast_coordinator.node.vitals import HealthCollector
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, EngineFailure
 from holdfast_coordinator.raft.ports import EnginePort
-from holdfast_coordinator.reachability import only_here
-from holdfast_coordinator.redis import RedisFailure, RedisServer, start_redis
+from holdfast_coordinator.reachability import find_loopback_hostnames
+from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
 from holdfast_coordinator.server_certificates import ServerCertificate
-from holdfast_coordinator.service_manager import ServiceManager
+from holdfast_coordinator.service_manager import SystemdNotifier
 
 log = structlog.get_logger("holdfast.server")
 
@@ -67,14 +67,14 @@ def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
     admitted.
     """
     logs.configure(config.log, node)
-    manager = ServiceManager.of(os.environ, os.getpid())
-    Collector().install()
+    manager = SystemdNotifier.from_environment(os.environ, os.getpid())
+    GcTuner().install()
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(_serve(config, node, manager, bootstrap=bootstrap))
 
 
 async def _serve(
-    config: ClusterConfig, name: str, manager: ServiceManager, *, bootstrap: bool
+    config: ClusterConfig, name: str, manager: SystemdNotifier, *, bootstrap: bool
 ) -> int:
     if bootstrap and (why_not := find_bootstrap_error(config, name)):
         sys.stderr.write(f"holdfast: node {name} cannot start: {why_not}\n")
@@ -89,18 +89,18 @@ async def _serve(
     metrics.quota_labels = config.quota_labels
     node, engine = build_node(config, name, bootstrap=bootstrap)
     node.apply_observer = metrics.observe_apply
-    limits = descriptors.within(config.http_limits, descriptors.raise_limit())
+    limits = descriptors.cap_connection_limits(config.http_limits, descriptors.raise_limit())
     if limits.connections_max < min(
         descriptors.LOW_CONNECTION_LIMIT, config.http_limits.connections_max
     ):
         log.warning("few_descriptors", node=name, connections_max=limits.connections_max)
     try:
         tls = config.http_tls
-        certificate = None if tls is None else ServerCertificate(tls.of(name), name)
+        certificate = None if tls is None else ServerCertificate(tls.files_for_node(name), name)
         await node.start()
-        signs = VitalSigns(config, name, stalls=lambda: engine.stats.stalls)
+        signs = HealthCollector(config, name, stalls=lambda: engine.stats.stalls)
         node.vitals = signs.read
-        engine.stats.fsync_observer = signs.observing(metrics.observe_fsync)
+        engine.stats.fsync_observer = signs.wrap_sync_observer(metrics.observe_fsync)
         engine.stats.snapshots.observer = metrics.observe_snapshot
         http = await start_http(
             node,
@@ -115,15 +115,15 @@ async def _serve(
             console=config.console,
         )
         redis = await _start_redis(config, name, node, http, certificate)
-    except (EngineFailure, HttpFailure, CertificateError, RedisFailure) as failure:
+    except (EngineFailure, HttpListenError, CertificateError, RedisListenError) as failure:
         sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
         await node.stop()
         return EXIT_CONFIGURATION
-    for hidden in await only_here(config.node(name)):
+    for hidden in await find_loopback_hostnames(config.node(name)):
         why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
     log.info("serving", node=name, http=str(address), data_dir=str(config.node(name).data_dir))
-    manager.ready(lambda: is_alive(node, engine), lambda: sentence(node))
+    manager.ready(lambda: is_alive(node, engine), lambda: format_status_line(node))
     readiness = ReadinessLog(node)
     readiness.start()
     await asyncio.wait((stop, engine.failed), return_when=asyncio.FIRST_COMPLETED)
@@ -151,7 +151,7 @@ async def _start_redis(
     http: HttpServer,
     certificate: ServerCertificate | None,
 ) -> RedisServer | None:
-    """Start the listener for Redis clients if one is configured, or raise `RedisFailure`."""
+    """Start the listener for Redis clients if one is configured, or raise `RedisListenError`."""
     address = config.node(name).redis
     if address is None:
         return None
@@ -166,7 +166,7 @@ async def _start_redis(
             certificate=certificate,
             nodes=len(config.nodes),
         )
-    except RedisFailure:
+    except RedisListenError:
         await http.close()
         raise
 
@@ -178,8 +178,8 @@ def is_alive(node: Node, engine: Engine) -> bool:
     """
     return (
         not engine.failed.done()
-        and node.keeps_house
-        and engine.silent_seconds <= ENGINE_STALL_SECONDS_MAX
+        and node.is_housekeeping_alive
+        and engine.seconds_since_last_round <= ENGINE_STALL_SECONDS_MAX
     )
 
 
@@ -187,7 +187,7 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
     """Create a node and its Raft engine from the configuration, without starting them."""
     secret = config.secret.reveal()
     highest = config.format_level_max
-    levels = Levels(highest=highest, held=highest < HIGHEST)
+    levels = FormatLevelRange(highest=highest, held=highest < HIGHEST_LEVEL)
     engine_config = EngineConfig(
         node=name,
         cluster=config.cluster_id,
@@ -200,10 +200,10 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         election_ms=(config.timing.election_ms_min, config.timing.election_ms_max),
         bootstrap=bootstrap,
         limits_digest=digest(config.machine_limits),
-        certificates=None if config.raft_tls is None else config.raft_tls.of(name),
+        certificates=None if config.raft_tls is None else config.raft_tls.files_for_node(name),
         compaction=CompactionConfig(
-            command=compaction.command(),
-            parameters=compaction.parameters(config.machine_limits),
+            command=compaction.subprocess_command(),
+            parameters=compaction.job_parameters(config.machine_limits),
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,
@@ -211,7 +211,7 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         why_not_readable=lambda payload: why_not_readable(payload, levels),
     )
     engines: list[Engine] = []
-    addresses = AddressFile(config, name, os.environ)
+    addresses = ConfigAddressBook(config, name, os.environ)
 
     def factory(node: Node) -> EnginePort:
         engines.append(Engine(engine_config, node))

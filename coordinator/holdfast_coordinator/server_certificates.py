@@ -12,56 +12,60 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.config.certificates import (
-    SIDES,
+    TLS_PROTOCOLS,
     CertificateError,
-    Reread,
+    CertificateReloader,
     add_ca,
+    check_private_key,
+    describe_ssl_error,
+    handshake_in_memory,
     key_warnings,
     load_chain,
-    names_of,
-    read_key,
     read_pem,
-    reason_of,
-    shake_hands,
-    strict_warnings,
+    strict_verification_warnings,
+    subject_alt_names,
 )
-from holdfast_coordinator.config.certificates import ServerFiles as ServerFiles
+from holdfast_coordinator.config.certificates import HttpsCertificateFiles as HttpsCertificateFiles
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def load(files: ServerFiles) -> ssl.SSLContext:
+def load_server_context(files: HttpsCertificateFiles) -> ssl.SSLContext:
     """Create the server's TLS context and test it with a handshake, or raise `CertificateError`."""
     text = read_pem("certificate", files.certificate)
-    read_key(files.key)
+    check_private_key(files.key)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     if files.ca is not None:
         add_ca(context, "ca", files.ca, read_pem("ca", files.ca))
-        context.verify_mode = ssl.CERT_REQUIRED if files.demands else ssl.CERT_OPTIONAL
+        context.verify_mode = (
+            ssl.CERT_REQUIRED if files.requires_client_certificate else ssl.CERT_OPTIONAL
+        )
     add_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text)
     load_chain(context, files.certificate, files.key)
     _test_handshake(files, text)
     return context
 
 
-def server_names(files: ServerFiles) -> frozenset[str]:
+def server_names(files: HttpsCertificateFiles) -> frozenset[str]:
     """Return the DNS names and IP addresses that the server certificate covers, or raise `CertificateError`."""
     return _test_handshake(files, read_pem("certificate", files.certificate))
 
 
-def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) -> list[str]:
+def find_certificate_warnings(
+    files: HttpsCertificateFiles, host: str, authorities: Sequence[Path] = ()
+) -> list[str]:
     """Return warnings about a usable but questionable server certificate.
 
-    Call it after `load`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
+    Call it after `load_server_context`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
     may have signed the certificate.
     """
     found = key_warnings(files.key)
     known = [read_pem("ca", path) for path in authorities]
     known.append(read_pem("certificate", files.certificate))
-    found += strict_warnings(files.certificate, files.key, known)
+    found += strict_verification_warnings(files.certificate, files.key, known)
     names, host = server_names(files), host.lower()
     wildcard = f"*.{host.partition('.')[2]}"
     if host not in names and wildcard not in names:
@@ -73,27 +77,27 @@ def warnings(files: ServerFiles, host: str, authorities: Sequence[Path] = ()) ->
     return found
 
 
-class ServerCertificate(Reread[ssl.SSLContext]):
+class ServerCertificate(CertificateReloader[ssl.SSLContext]):
     """The server's TLS context, reloaded for new connections when its files change."""
 
-    def __init__(self, files: ServerFiles, node: str) -> None:
+    def __init__(self, files: HttpsCertificateFiles, node: str) -> None:
         """Load the certificate files, or raise `CertificateError`."""
-        super().__init__(files.paths, lambda: load(files), f"node {node}, for HTTP,")
+        super().__init__(files.paths, lambda: load_server_context(files), f"node {node}, for HTTP,")
 
 
-def _test_handshake(files: ServerFiles, text: str) -> frozenset[str]:
+def _test_handshake(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
     """Test the server certificate with an in-memory TLS handshake and return the names that it covers.
 
     The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.
     """
-    acceptor_context, dialer_context = (ssl.SSLContext(side) for side in SIDES)
+    acceptor_context, dialer_context = (ssl.SSLContext(side) for side in TLS_PROTOCOLS)
     load_chain(acceptor_context, files.certificate, files.key)
     dialer_context.check_hostname = False
     dialer_context.verify_mode = ssl.CERT_REQUIRED
     dialer_context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
     add_ca(dialer_context, "certificate", files.certificate, text)
     try:
-        dialer, _ = shake_hands(dialer_context, acceptor_context)
+        dialer, _ = handshake_in_memory(dialer_context, acceptor_context)
     except ssl.SSLCertVerificationError as error:
         detail = (
             f"would be rejected by every client: {error.verify_message}. The certificate must be currently valid by this "
@@ -101,7 +105,7 @@ def _test_handshake(files: ServerFiles, text: str) -> frozenset[str]:
         )
         raise CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:
-        detail = f"cannot be used: {reason_of(error)}"
+        detail = f"cannot be used: {describe_ssl_error(error)}"
         raise CertificateError("certificate", files.certificate, detail) from None
     shown = dialer.getpeercert()
-    return names_of(shown) | names_of(shown, "IP Address")
+    return subject_alt_names(shown) | subject_alt_names(shown, "IP Address")

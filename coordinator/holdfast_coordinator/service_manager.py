@@ -24,7 +24,7 @@ STATUS_CHARS_MAX: Final = 200
 """Maximum length of the status line in `systemctl status`."""
 
 
-class ServiceManager:
+class SystemdNotifier:
     """A sender of readiness and watchdog notifications to systemd.
 
     `address` is a datagram socket path (`@` for the abstract namespace), or None to send nothing. `watchdog_seconds` is
@@ -40,7 +40,7 @@ class ServiceManager:
         self._timer: asyncio.TimerHandle | None = None
 
     @classmethod
-    def of(cls, environ: MutableMapping[str, str], pid: int) -> ServiceManager:
+    def from_environment(cls, environ: MutableMapping[str, str], pid: int) -> SystemdNotifier:
         """Create the systemd notifier for process `pid` from its environment variables.
 
         The variables are removed from `environ`, so that child processes cannot send notifications for this node.

@@ -238,9 +238,9 @@ def _normalize_cell(cell: object, *, is_typed: bool) -> object:
     """Normalize a cell to its visible text, removing invisible padding and spreadsheet text markers."""
     if not isinstance(cell, str):
         return cell
-    normalized = spelling.as_seen(cell)
+    normalized = spelling.normalize_text(cell)
     formula = None if is_typed else _FORMULA_TEXT.fullmatch(normalized)
-    return normalized if formula is None else spelling.as_seen(formula[1])
+    return normalized if formula is None else spelling.normalize_text(formula[1])
 
 
 def _to_half_width(cell: object) -> object:
@@ -288,10 +288,10 @@ def _parse_id(line: int, field: str, value: object, bytes_max: int) -> str:
         raise ValueError(f"{field}: not valid Unicode text") from None
     if not 1 <= length <= bytes_max:
         raise ValueError(f"{field}: 1 to {bytes_max} bytes are needed")
-    if (hidden := spelling.hidden(value)) is not None:
+    if (hidden := spelling.find_invisible_character(value)) is not None:
         if hidden[0] < " " or "\x7f" <= hidden[0] < "\xa0":
             raise ValueError(f"{field}: contains a control character")
         raise ValueError(
-            f"{field}: contains {spelling.described(hidden[0])}, which is invisible; delete it"
+            f"{field}: contains {spelling.describe_character(hidden[0])}, which is invisible; delete it"
         )
     return value

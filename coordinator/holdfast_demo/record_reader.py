@@ -275,7 +275,7 @@ def _detect_encoding(head: bytes) -> str:
         if head.startswith(mark):
             raise FileFormatError(what if ";" in what else f"{what}; {_SAVE_AS_CSV_HINT}")
     try:
-        return text_encoding.encoding_of(head)
+        return text_encoding.detect_encoding(head)
     except text_encoding.NotText as error:
         raise FileFormatError(str(error)) from None
 
@@ -325,7 +325,7 @@ def _split_csv_line(line: str, separator: str) -> list[str]:
 @lru_cache(maxsize=256)
 def _normalize_column(name: str) -> str:
     """Normalize a column name, so that `Payment ID` matches `payment_id`."""
-    return _WORD_SEPARATORS.sub("_", spelling.as_seen(name).casefold())
+    return _WORD_SEPARATORS.sub("_", spelling.normalize_text(name).casefold())
 
 
 def _fit_to_header(cells: list[str], header: _CsvHeader) -> Cells:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from rich.console import Console
 
 import holdfast
-from holdfast.runtime.signals import answered
+from holdfast.runtime.signals import signals_to_handle
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
@@ -182,7 +182,7 @@ async def _run_until_signalled(
             task.cancel()
         received.append(number)
 
-    signals = answered(STOP_SIGNALS)
+    signals = signals_to_handle(STOP_SIGNALS)
     for number in signals:
         loop.add_signal_handler(number, interrupt, number)
     out.on_pipe_closed = partial(interrupt, signal.SIGPIPE)

@@ -16,7 +16,7 @@ from holdfast.wire import API_PREFIX
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.connection.attempts import Transport
+    from holdfast.connection.transport import Transport
     from holdfast.protocol.requests import Request
 
 _TYPES: Final = {path: request_type for request_type, path in PATHS.items()}

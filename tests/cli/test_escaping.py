@@ -16,9 +16,9 @@ from holdfast.cli.diagnosis import Finding
 from holdfast.cli.formatting import format_lock
 from holdfast.cli.output import print_json, print_line, print_notice
 from holdfast.reading.escaping import escaped, escaped_json
-from holdfast.results.locks import lock_of
+from holdfast.results.locks import parse_lock_info
 from holdfast_coordinator import logs
-from holdfast_coordinator.logs import LogFile
+from holdfast_coordinator.logs import LogSettings
 
 EVIL = "a\x1b[2J\x9b2J\u202eb\u2028forged\u200b\nline"
 
@@ -39,7 +39,7 @@ def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) 
     """A lock whose owner, context and checkpoint would clear the screen; and the same as JSON."""
     holder = {"token": 1, "session_ref": "r", "owner": EVIL, "context": EVIL, "mode": "exclusive"}
     raw = {"key": "k", "holders": [holder], "checkpoint": {"token": 1, "value": EVIL}}
-    lines = list(format_lock(lock_of(raw)))
+    lines = list(format_lock(parse_lock_info(raw)))
     for line in lines:
         print_line(line)
     print_json(raw)
@@ -74,7 +74,7 @@ def test_the_log_of_a_node_is_escaped(form: str) -> None:
     import structlog
 
     stream = io.StringIO()
-    logs.configure(LogFile(format=form), "n1", stream)  # type: ignore[arg-type]
+    logs.configure(LogSettings(format=form), "n1", stream)  # type: ignore[arg-type]
     try:
         structlog.get_logger("holdfast.audit").warning("audit", reason=EVIL, tokens=[1])
     finally:

@@ -525,7 +525,7 @@ async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
     kit: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Too many outcomes behind one old wait: new acquires get a fresh session, the old one lives as long as it is needed."""
-    monkeypatch.setattr("holdfast.sessions.session.REQUEST_SPREAD_MAX", 3)
+    monkeypatch.setattr("holdfast.sessions.session.RETAINED_OUTCOMES_MAX", 3)
     kit.cluster.take("k")
     client = kit.client()
 

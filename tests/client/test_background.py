@@ -6,7 +6,7 @@ import asyncio
 import gc
 from typing import Any
 
-from holdfast.runtime.background import Chores
+from holdfast.runtime.background import BackgroundTasks
 
 
 async def test_a_failure_whose_caller_has_gone_is_not_reported_as_a_defect() -> None:
@@ -14,7 +14,7 @@ async def test_a_failure_whose_caller_has_gone_is_not_reported_as_a_defect() -> 
     fails because of that. Nobody is left to look, and there is nothing to report: no traceback appears."""
     reported: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
-    chores = Chores()
+    chores = BackgroundTasks()
 
     async def fail() -> None:
         raise RuntimeError("the client was closed")
@@ -30,7 +30,7 @@ async def test_a_failure_whose_caller_has_gone_is_not_reported_as_a_defect() -> 
 async def test_tasks_are_cancelled_in_the_order_in_which_they_began() -> None:
     """The order of their addresses would be another one in each run, and a seed of the simulator would not repeat."""
     ended: list[int] = []
-    chores = Chores()
+    chores = BackgroundTasks()
 
     async def wait(number: int) -> None:
         try:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.connection.attempts import Answer, NotSent
+from holdfast.connection.transport import NotSent, Response
 from holdfast.grant import guaranteed_lease_seconds, suggest_ttl
 from holdfast.sessions.lease import HoldTimeLimit, Lease
 
@@ -19,7 +19,7 @@ RENEW = "sessions/renew"
 class CutOff:
     """No connection comes about."""
 
-    async def attempt(self, endpoint: str, request: object, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: object, *, seconds: float) -> Response:
         raise NotSent(f"{endpoint} cannot be reached")
 
     async def aclose(self) -> None: ...

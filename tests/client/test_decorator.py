@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.decorator import Keys
+from holdfast.decorator import KeyTemplates
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -40,15 +40,17 @@ class TestTemplates:
 
     def test_arguments_are_found_however_they_are_passed(self) -> None:
         """By position, by name, by default, behind a dot."""
-        keys = Keys(collect, ["customer:{customer_id}:collect", "{amount}/{note}"])
+        keys = KeyTemplates(collect, ["customer:{customer_id}:collect", "{amount}/{note}"])
         assert keys((7,), {"note": "x"}) == ["customer:7:collect", "1/x"]
         assert keys((), {"customer_id": 7, "amount": 2, "note": "y"}) == [
             "customer:7:collect",
             "2/y",
         ]
-        dotted = Keys(lambda order: order, "{order.customer}/{order.id}")
+        dotted = KeyTemplates(lambda order: order, "{order.customer}/{order.id}")
         assert dotted((Order(3, "c"),), {}) == ["c/3"]
-        assert Keys(collect, "a fixed key {{in braces}}")((7,), {}) == ["a fixed key {in braces}"]
+        assert KeyTemplates(collect, "a fixed key {{in braces}}")((7,), {}) == [
+            "a fixed key {in braces}"
+        ]
 
     @pytest.mark.parametrize(
         ("template", "told"),
@@ -69,19 +71,19 @@ class TestTemplates:
     def test_a_wrong_template_is_an_error_at_decoration(self, template: Any, told: str) -> None:
         """Not at the first payment; and the sentence says what is wrong."""
         with pytest.raises(ValueError, match=told.replace("(", r"\(")):
-            Keys(collect, template)
+            KeyTemplates(collect, template)
 
     @pytest.mark.parametrize("value", [None, "", "a\nb", "a\x00", "\x7f", "\x85", Plain()])
     def test_a_value_that_makes_no_key_is_refused_at_the_call(self, value: Any) -> None:
         """Two payments must not share a lock unnoticed, nor one have a lock of its own in each process. The value, which
         may be personal data, is not repeated."""
         with pytest.raises(ValueError, match="customer_id") as refused:
-            Keys(collect, "customer:{customer_id}")((value,), {})
+            KeyTemplates(collect, "customer:{customer_id}")((value,), {})
         assert repr(value) not in str(refused.value) or value in (None, "")
 
     def test_everything_that_has_a_str_is_rendered_by_it(self) -> None:
         """Numbers, enumerations, dataclasses."""
-        keys = Keys(collect, "{customer_id}")
+        keys = KeyTemplates(collect, "{customer_id}")
         assert keys((Kind.CARD,), {}) == ["Kind.CARD"]
         assert keys((1.5,), {}) == ["1.5"]
         assert keys(("zäh/ß",), {}) == ["zäh/ß"]
@@ -89,7 +91,7 @@ class TestTemplates:
     def test_a_wrong_call_is_the_function_s_own_error(self) -> None:
         """As without the decorator."""
         with pytest.raises(TypeError, match="customer_id"):
-            Keys(collect, "{customer_id}")((), {})
+            KeyTemplates(collect, "{customer_id}")((), {})
 
 
 class TestAsync:

@@ -87,7 +87,7 @@ def test_a_collector_never_waits(threaded_cluster: Any) -> None:
     """It may come by on any thread, at any line: it only asks for the end."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("k")
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     stuck, go_on = threading.Event(), threading.Event()
 
     def block_the_loop() -> None:
@@ -246,7 +246,7 @@ def test_the_end_of_the_process_waits_for_a_client_that_was_just_dropped(
     monkeypatch.setattr(loop_thread, "_threads", weakref.WeakSet())  # of this test alone
     hf = holdfast.connect_sync(threaded_cluster.urls, ttl=20.0)
     assert hf.acquire_lock("k")
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     gate, joined = threading.Event(), core._thread.join
     core._loop.call_soon_threadsafe(
         gate.wait

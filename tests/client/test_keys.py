@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.decorator import Keys
-from holdfast.keys import why_no_key
+from holdfast.decorator import KeyTemplates
+from holdfast.keys import invalid_key_reason
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem
@@ -36,9 +36,9 @@ BAD = {
 @pytest.mark.parametrize("key", GOOD)
 def test_what_people_see_is_a_key(key: str) -> None:
     """In any script, and with the joiners that belong into words and emoji."""
-    assert why_no_key(key) is None
+    assert invalid_key_reason(key) is None
     assert requests.acquire(_acquire(key), str, Limits()).keys == (key,)
-    assert Keys(lambda order: order, "{order}")((key,), {}) == [key]
+    assert KeyTemplates(lambda order: order, "{order}")((key,), {}) == [key]
 
 
 @pytest.mark.parametrize(("key", "told"), BAD.items(), ids=map(ascii, BAD))
@@ -61,7 +61,7 @@ class TestLooksLikeAnother:
     def test_a_template_refuses_it(self, key: str, told: str) -> None:
         """With the name of the argument."""
         with pytest.raises(ValueError, match=f"order .*{told}"):
-            Keys(lambda order: order, "customer:{order}:collect")((key,), {})
+            KeyTemplates(lambda order: order, "customer:{order}:collect")((key,), {})
 
     def test_a_node_refuses_it(self, key: str, told: str) -> None:
         """From whatever client, alone or among others."""

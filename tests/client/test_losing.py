@@ -297,7 +297,7 @@ async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
     for count in (1, 2):
         await eventually(lambda count=count: len(kit.cluster.calls(release)) == count)
         releasing.cancel()
-    client._sessions.at_work = frozenset({working.token})
+    client._sessions.held_by_running_threads = frozenset({working.token})
     await client.aclose()
     assert list(kit.cluster.holds) == ["of the thread"]
 

@@ -12,7 +12,7 @@ import pytest
 
 import holdfast
 from holdfast.sessions import caller_requests as asked
-from holdfast.sessions.caller_requests import ask, find_acquire_record
+from holdfast.sessions.caller_requests import find_acquire_record, record_acquire
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -184,7 +184,7 @@ def test_only_the_latest_keys_are_remembered() -> None:
 
     def work() -> None:
         for number in range(1000):
-            ask(1, f"k{number}").token = number
+            record_acquire(1, f"k{number}").token = number
             assert len(chain()) <= asked.RECORDS_PER_CONTEXT_MAX
         assert [find_acquire_record(1, f"k{number}") is not None for number in (0, 999)] == [
             False,

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.decorator import Keys
+from holdfast.decorator import KeyTemplates
 from holdfast.serialization.digest import PayloadDigest
 from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
 
@@ -163,7 +163,7 @@ def test_a_value_that_would_not_come_back_is_refused(value):
 
 
 def digest(function, *args, payload=None, **kwargs):
-    return PayloadDigest(function, payload)(Keys(function, "k").bind(args, kwargs))
+    return PayloadDigest(function, payload)(KeyTemplates(function, "k").bind(args, kwargs))
 
 
 def test_the_digest_is_pinned():

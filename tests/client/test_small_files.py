@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.connection.credentials import bearer_token
-from holdfast.reading.small_files import path_of, secret_value, variable_bytes
-from holdfast.reading.text_encoding import NotText, decoded
+from holdfast.connection.credentials import parse_bearer_token
+from holdfast.reading.small_files import expand_path, strip_secret, variable_bytes
+from holdfast.reading.text_encoding import NotText, decode_text
 
 VALUE = "holdfast_0123456789abcdef"
 
@@ -30,16 +30,16 @@ VALUE = "holdfast_0123456789abcdef"
 )
 def test_a_secret_is_what_its_owner_sees(data: bytes) -> None:
     """A mark, spaces and line ends around it are the editor's."""
-    assert secret_value(data) == VALUE.encode()
-    assert bearer_token(data) == VALUE
+    assert strip_secret(data) == VALUE.encode()
+    assert parse_bearer_token(data) == VALUE
 
 
 @given(st.binary(min_size=16, max_size=64))
 def test_random_bytes_are_taken_as_they_are(data: bytes) -> None:
     """`openssl rand 32 > secret` is a secret, too. Only line ends behind it never counted."""
     data = b"\x80" + data + b"\xff"
-    assert secret_value(data) == data
-    assert secret_value(data + b"\r\n") == data
+    assert strip_secret(data) == data
+    assert strip_secret(data + b"\r\n") == data
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_random_bytes_are_taken_as_they_are(data: bytes) -> None:
 )
 def test_what_could_only_be_guessed_is_refused(data: bytes, words: str) -> None:
     with pytest.raises(NotText, match=words):
-        decoded(data)
+        decode_text(data)
 
 
 def test_a_token_that_cannot_be_one_is_not_shown() -> None:
@@ -66,7 +66,7 @@ def test_a_token_that_cannot_be_one_is_not_shown() -> None:
         b"x" * 5000,
     ):
         with pytest.raises(ValueError, match=r"token|bytes|UTF-16") as refused:
-            bearer_token(data)
+            parse_bearer_token(data)
         assert "two" not in str(refused.value)
 
 
@@ -87,7 +87,7 @@ def test_a_variable_of_another_encoding_has_its_bytes() -> None:
 
 def test_the_home_folder_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ada")
-    assert path_of("~/token", Path("/etc/holdfast")) == Path("/home/ada/token")
-    assert path_of("token", Path("/etc/holdfast")) == Path("/etc/holdfast/token")
+    assert expand_path("~/token", Path("/etc/holdfast")) == Path("/home/ada/token")
+    assert expand_path("token", Path("/etc/holdfast")) == Path("/etc/holdfast/token")
     with pytest.raises(ValueError, match="there is no home folder of that name"):
-        path_of("~nobody-of-this-name/token")
+        expand_path("~nobody-of-this-name/token")

@@ -6,7 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.reading.spelling import as_seen, described, hidden, trimmed
+from holdfast.reading.spelling import (
+    describe_character,
+    find_invisible_character,
+    normalize_text,
+    strip_invisible,
+)
 
 
 @pytest.mark.parametrize(
@@ -26,9 +31,9 @@ from holdfast.reading.spelling import as_seen, described, hidden, trimmed
     ],
 )
 def test_a_character_that_nobody_sees_is_found_and_named(text: str, name: str) -> None:
-    found = hidden(text)
+    found = find_invisible_character(text)
     assert found is not None
-    assert described(found[0]) == name
+    assert describe_character(found[0]) == name
 
 
 @pytest.mark.parametrize(
@@ -48,7 +53,7 @@ def test_a_character_that_nobody_sees_is_found_and_named(text: str, name: str) -
 )
 def test_ordinary_words_of_any_script_are_left_alone(text: str) -> None:
     """Joiners belong into Persian and Hindi words and into emoji."""
-    assert hidden(text) is None
+    assert find_invisible_character(text) is None
 
 
 @pytest.mark.parametrize(
@@ -66,12 +71,12 @@ def test_ordinary_words_of_any_script_are_left_alone(text: str) -> None:
 )
 def test_what_looks_the_same_is_spelled_the_same(text: str, seen: str) -> None:
     """But a character inside that shows nothing stays: it has to be told."""
-    assert as_seen(text) == seen
+    assert normalize_text(text) == seen
 
 
 @given(st.text())
 def test_a_spelling_is_final(text: str) -> None:
     """Spelled once or twice, it is the same; nothing unseen is left at its ends."""
-    seen = as_seen(text)
-    assert as_seen(seen) == seen
-    assert trimmed(seen) == seen
+    seen = normalize_text(text)
+    assert normalize_text(seen) == seen
+    assert strip_invisible(seen) == seen

@@ -17,7 +17,7 @@ import holdfast
 from holdfast import blocking
 from holdfast.blocking import loop_thread
 from holdfast.client import Ports
-from holdfast.sessions.holds import Holds
+from holdfast.sessions.holds import HoldRegistry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -76,7 +76,7 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
 
 def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     """`grant_of` reads the books on the caller's thread, and the client's loop writes them: here, in the middle of the reading."""
-    books = Holds()
+    books = HoldRegistry()
     here, elsewhere = object(), object()
 
     class Shared:
@@ -99,7 +99,7 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
         books.add(each)
     books.mark_manual(mine)
     first._meanwhile = another
-    assert books.plain("k", here) is mine
+    assert books.find_manual_grant("k", here) is mine
 
 
 def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
@@ -112,7 +112,7 @@ def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
 
     client = holdfast.connect_sync(threaded_cluster.urls, on_lost=on_lost)
     with client as hf:
-        core: Any = hf._running()
+        core: Any = hf._ensure_loop_thread()
         with pytest.raises(holdfast.LockLost), hf.lock("k") as grant:  # noqa: PT012
             core._loop.call_soon_threadsafe(lambda: core.client._sessions._shared.end("for a test"))
             assert told.wait(50)
@@ -142,7 +142,7 @@ def test_an_interrupted_wait_gives_up_its_place(
 ) -> None:
     """Ctrl-C while waiting: the waiter is withdrawn."""
     threaded_cluster.take("k")
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     on_signal(interrupt)
     knock = threading.Thread(
         target=lambda: (
@@ -160,10 +160,10 @@ def test_an_interrupted_wait_gives_up_its_place(
 
 def test_an_interruption_just_after_the_grant_gives_it_back(hf: Any, threaded_cluster: Any) -> None:
     """Nothing falls between finishing and being abandoned."""
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     lock = hf.lock("k")
     work = core.client._acquire(lock._keys, lock._options, hf._holder())
-    call = loop_thread.Call(work, core.client._release, set())
+    call = loop_thread.CrossThreadCall(work, core.client._release, set())
     core._loop.call_soon_threadsafe(call.start)
     assert call.done.get(timeout=50)[0].key == "k"
     core._loop.call_soon_threadsafe(call.abandon)
@@ -174,7 +174,7 @@ def test_a_signal_handler_may_use_the_client(
     hf: Any, threaded_cluster: Any, on_signal: Any
 ) -> None:
     """At any line of a call that the main thread is in the middle of: here before it has handed it over, and after that."""
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     tell = core._loop.call_soon_threadsafe
     given_back: list[bool] = []
 
@@ -237,7 +237,7 @@ def test_closing(threaded_cluster: Any) -> None:
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("mine")
     threaded_cluster.take("k")
-    thread = hf._running()._thread
+    thread = hf._ensure_loop_thread()._thread
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(hf.acquire_lock, "k", 60)
         wait_for(hf._thread, lambda: threaded_cluster.waiters)
@@ -290,7 +290,7 @@ def test_a_dropped_client_does_not_hold_for_ever(threaded_cluster: Any) -> None:
     """Forgotten without `close`: its session is closed when it is collected."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("k")
-    thread = hf._running()._thread
+    thread = hf._ensure_loop_thread()._thread
     del hf
     thread.join(50)
     assert not thread.is_alive()
@@ -299,7 +299,7 @@ def test_a_dropped_client_does_not_hold_for_ever(threaded_cluster: Any) -> None:
 
 def test_it_does_not_deadlock_on_its_own_loop(hf: Any) -> None:
     """Used from its own event loop it would wait for itself: refused with an explanation."""
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     outcome: list[BaseException] = []
     done = threading.Event()
 
@@ -415,7 +415,7 @@ def test_a_process_that_just_ends_gives_its_locks_back(threaded_cluster: Any) ->
 def test_a_call_that_meets_the_end_of_the_loop_is_told(threaded_cluster: Any) -> None:
     """Handed over after the loop's last turn, when nobody would run it any more: it ends instead of waiting for ever."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
-    core = hf._running()
+    core = hf._ensure_loop_thread()
     hf.close()
     core.is_stopped = False  # as a thread saw it a moment before
     with pytest.raises(holdfast.ClientClosed):
@@ -424,6 +424,6 @@ def test_a_call_that_meets_the_end_of_the_loop_is_told(threaded_cluster: Any) ->
 
     async def nothing() -> None: ...
 
-    call = loop_thread.Call(nothing(), lambda _: None, set())
+    call = loop_thread.CrossThreadCall(nothing(), lambda _: None, set())
     call.fail_as_closed()
     assert isinstance(call.done.get_nowait()[1], holdfast.ClientClosed)

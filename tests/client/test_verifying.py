@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from holdfast.cli.app import command
 from holdfast.protocol.export import export
-from holdfast.reading.small_files import lines_of
-from holdfast.table.event_log import GENESIS, EventLog, Record
-from holdfast.table.limits import TRAIL_BLOCK_RECORDS
+from holdfast.reading.small_files import open_text_file
+from holdfast.table.event_log import GENESIS_HASH, EventLog, Record
+from holdfast.table.limits import EVENT_BLOCK_RECORDS
 from holdfast.verifying import HASHED_FIELDS, Tampered, verify
 
 BLOCKS = 2
@@ -25,7 +25,7 @@ OPEN = 3
 def event_log() -> EventLog:
     """Two full blocks and a bit, with every kind of record."""
     event_log = EventLog(10, 10_000_000)
-    for number in range(BLOCKS * TRAIL_BLOCK_RECORDS + OPEN):
+    for number in range(BLOCKS * EVENT_BLOCK_RECORDS + OPEN):
         token = number // 2 + 1
         common = (number, 1_700_000_000_000 + number, token, (f"k{number % 7}", "ключ"), "owner")
         if number % 2 == 0:
@@ -52,20 +52,20 @@ def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog
     assert (found.blocks, found.uncovered) == (BLOCKS, OPEN)
     assert (found.first_revision, found.last_revision) == (1, event_log.last_revision)
     assert found.records == event_log.last_revision
-    assert (found.before, found.head) == (GENESIS.hex(), event_log.head.hex())
+    assert (found.before, found.head) == (GENESIS_HASH.hex(), event_log.head.hex())
 
 
 def test_a_later_file_continues_an_older_one(lines: list[bytes], event_log: EventLog) -> None:
     """Its first `before` is the hash that the older one ended that block with."""
-    later = verify(b"".join(export(event_log, "c", TRAIL_BLOCK_RECORDS)).splitlines())
-    assert later.first_revision == TRAIL_BLOCK_RECORDS + 1
+    later = verify(b"".join(export(event_log, "c", EVENT_BLOCK_RECORDS)).splitlines())
+    assert later.first_revision == EVENT_BLOCK_RECORDS + 1
     assert later.before == json.loads(lines[1])["hash"]
     assert later.head == verify(lines).head
 
 
 def test_no_line_that_a_hash_covers_can_be_changed_dropped_or_doubled(lines: list[bytes]) -> None:
     """Each of them, one after the other; and the error names the block from which on nothing is to be believed."""
-    covered = 2 + BLOCKS * (TRAIL_BLOCK_RECORDS + 1)
+    covered = 2 + BLOCKS * (EVENT_BLOCK_RECORDS + 1)
     for number in range(1, covered - 1, 17):
         for damaged in (
             lines[:number] + lines[number + 1 :],
@@ -92,7 +92,7 @@ def test_a_file_that_an_editor_saved_again_is_whole(
     """The hashes are those of the records, and not of the bytes around them."""
     path = tmp_path / "trail.jsonl"
     path.write_bytes(saved(b"".join(lines).decode()))
-    with lines_of(path) as read:
+    with open_text_file(path) as read:
         assert verify(read) == verify(lines)
     told = CliRunner().invoke(command, ["history", "verify", str(path)])
     assert (told.exit_code, "is intact" in told.stdout) == (0, True)
@@ -123,14 +123,14 @@ def test_a_changed_record_is_found_and_its_block_named(
     lines: list[bytes], name: str, value: Any
 ) -> None:
     """Whatever member of it was changed, taken away or put in."""
-    number = 2 + TRAIL_BLOCK_RECORDS + 2  # the second record of the second block: an end
+    number = 2 + EVENT_BLOCK_RECORDS + 2  # the second record of the second block: an end
     record = json.loads(lines[number])
     assert record["kind"] == "ended"
     record[name] = value
     lines[number] = json.dumps(record).encode()
     with pytest.raises(Tampered) as found:
         verify(lines)
-    assert found.value.block == TRAIL_BLOCK_RECORDS + 1
+    assert found.value.block == EVENT_BLOCK_RECORDS + 1
 
 
 @pytest.mark.parametrize(
@@ -154,22 +154,22 @@ def test_a_file_that_is_not_whole_is_said_to_be(lines: list[bytes], damage: Any)
 
 def test_a_forged_chain_has_another_head(lines: list[bytes]) -> None:
     """Who computes every hash anew makes a file that fits together; the head that was noted elsewhere tells."""
-    from holdfast.verifying import _chained
+    from holdfast.verifying import _block_hash
 
     forged = [json.loads(line) for line in lines]
     forged[2]["owner"] = "nobody"
-    before = GENESIS.hex()
+    before = GENESIS_HASH.hex()
     at = 1
     for _ in range(BLOCKS):
-        block, records = forged[at], forged[at + 1 : at + 1 + TRAIL_BLOCK_RECORDS]
+        block, records = forged[at], forged[at + 1 : at + 1 + EVENT_BLOCK_RECORDS]
         packed = []
         for record in records:
             members = [record.get(name) for name in HASHED_FIELDS]
             while members[-1] is None:
                 members.pop()
             packed.append(members)
-        block["before"], before = before, _chained(before, block["first"], packed)
+        block["before"], before = before, _block_hash(before, block["first"], packed)
         block["hash"] = before
-        at += 1 + TRAIL_BLOCK_RECORDS
+        at += 1 + EVENT_BLOCK_RECORDS
     forged[at]["before"] = forged[0]["head"] = before
     assert verify([json.dumps(each) for each in forged]).head != verify(lines).head

@@ -58,7 +58,7 @@ async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(small_disk: 
     """time 0: the journal of n3 needs more space than there is; time 1: n3 says so and ends, as an error and not by a signal;
     time 2: the others grant as before."""
     async with LocalCluster(small_disk) as cluster, aiohttp.ClientSession() as http:
-        ending = asyncio.ensure_future(cluster.ended("n3"))
+        ending = asyncio.ensure_future(cluster.wait_for_exit("n3"))
         number = token = 0
         while not ending.done():
             number += 1

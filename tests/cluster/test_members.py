@@ -25,8 +25,8 @@ async def members(cluster: LocalCluster, *arguments: object) -> tuple[int, str]:
 
 async def add(cluster: LocalCluster, name: str) -> None:
     """Write it into cluster.yml, start it with an empty directory, and give it a vote."""
-    cluster.write_another(name)
-    await cluster.start_unready(name)
+    cluster.add_node_to_config(name)
+    await cluster.start_without_waiting(name)
     await vote(cluster, name)
 
 
@@ -55,9 +55,9 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
     async with LocalCluster(tmp_path) as cluster:
         # As the deployment kit does it: both come at once, and are told to found a cluster, which they do not.
         for name in ("n4", "n5"):
-            cluster.write_another(name)
+            cluster.add_node_to_config(name)
         for name in ("n4", "n5"):
-            await cluster.start_unready(name, "--bootstrap")
+            await cluster.start_without_waiting(name, "--bootstrap")
         status, said = await members(cluster, "apply", "--config", cluster.config_path)
         assert (status, "n5 are voting members of the cluster" in said) == (0, True), said
         assert await voters(cluster) == {"n1", "n2", "n3", "n4", "n5"}

@@ -46,7 +46,7 @@ async def test_an_empty_directory_is_refused_until_it_is_admitted(tmp_path: Path
         assert "nothing to replace" in said
         await cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
-        await cluster.start_unready("n3")
+        await cluster.start_without_waiting("n3")
         await until_logged(cluster, "n3", "refuses this node")
         assert "holdfast replace-node n3" in cluster.log("n3")
         await until_logged(cluster, "n1", "n1 refuses n3")

@@ -37,7 +37,7 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(tmp_path: Pat
         replacing = asyncio.ensure_future(holdfast_command(*command))
         before = len(tokens)
         await more_than(tokens, before + 20)
-        await cluster.start_unready("n3")
+        await cluster.start_without_waiting("n3")
         status, said = await replacing
         assert (status, "n3 has caught up" in said) == (0, True), said
         status, said = await holdfast_command(*command)

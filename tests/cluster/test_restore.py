@@ -149,7 +149,7 @@ async def test_a_restored_cluster_serves_and_only_what_is_new_is_accepted(tmp_pa
             cluster.config_path.write_text(config.replace("incarnation: 1\n", ""))
             shutil.rmtree(cluster.data_dir("n3"))
             shutil.copytree(tmp_path / "old" / "n3", cluster.data_dir("n3"))
-            await cluster.start_unready("n3")
+            await cluster.start_without_waiting("n3")
             await until_logged(cluster, "n3", "another cluster")
             assert await readiness(http, cluster.url("n3")) == 503
             await worker.collect(6_000)

@@ -58,8 +58,8 @@ async def test_a_cluster_over_tls_grants_fails_over_and_refuses_an_expired_certi
         other = cluster.running[0]
         tokens.append(await acquire(http, cluster.url(other), "after the leader"))
         issue(ca, tmp_path, leader, ends=datetime(2020, 1, 1, tzinfo=UTC))
-        await cluster.start_unready(leader)
-        assert await cluster.ended(leader) == 2
+        await cluster.start_without_waiting(leader)
+        assert await cluster.wait_for_exit(leader) == 2
         assert f"$.raft_tls.certificate: '{tmp_path}/tls/{leader}.pem'" in cluster.log(leader)
         assert "certificate has expired" in cluster.log(leader)
         issue(ca, tmp_path, leader)

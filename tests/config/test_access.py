@@ -65,16 +65,16 @@ def test_a_right_holds_under_its_prefixes_and_nowhere_else(tmp_path: Path) -> No
         Right.READ: ("pay/", "x", "y"),
         Right.ADMIN: ("",),
     }
-    assert who.may(Right.ACQUIRE, "pay/1")
-    assert not who.may(Right.ACQUIRE, "payments/1")
-    assert not who.may(Right.ACQUIRE, "y")
-    assert not who.may(Right.FORCE, "pay/1")
-    assert who.within(Right.READ, "") == ("pay/", "x", "y")
-    assert who.within(Right.READ, "pay/1") == ("pay/1",)
-    assert who.within(Right.READ, "pa") == ("pay/",)
-    assert who.within(Right.READ, "z") == ()
-    assert not who.may_all(Right.READ)
-    assert who.may_all(Right.ADMIN)
+    assert who.can_access(Right.ACQUIRE, "pay/1")
+    assert not who.can_access(Right.ACQUIRE, "payments/1")
+    assert not who.can_access(Right.ACQUIRE, "y")
+    assert not who.can_access(Right.FORCE, "pay/1")
+    assert who.permitted_prefixes(Right.READ, "") == ("pay/", "x", "y")
+    assert who.permitted_prefixes(Right.READ, "pay/1") == ("pay/1",)
+    assert who.permitted_prefixes(Right.READ, "pa") == ("pay/",)
+    assert who.permitted_prefixes(Right.READ, "z") == ()
+    assert not who.can_access_all_keys(Right.READ)
+    assert who.can_access_all_keys(Right.ADMIN)
 
 
 prefixes = st.lists(st.text("ab/", min_size=1, max_size=3), min_size=1, max_size=4)
@@ -88,17 +88,21 @@ def test_a_listing_covers_exactly_the_keys_that_may_be_read(
     read; and it is under one of them only, or it would be shown twice."""
     from holdfast_coordinator import access as settings
 
-    who = settings.checked(
-        settings.AccessFile(
-            [settings.IdentityFile("a", [DIGEST], may=[settings.GrantFile(["read"], granted)])]
+    who = settings.parse_access(
+        settings.AccessSettings(
+            [
+                settings.IdentitySettings(
+                    "a", [DIGEST], may=[settings.PermissionSettings(["read"], granted)]
+                )
+            ]
         ),
         by_certificate=False,
     ).identities[0]
-    within = who.within(Right.READ, asked)
+    within = who.permitted_prefixes(Right.READ, asked)
     assert list(within) == sorted(within)
     for key in keys:
         shown = key.startswith(asked) and any(key.startswith(each) for each in granted)
-        assert who.may(Right.READ, key) == any(key.startswith(each) for each in granted)
+        assert who.can_access(Right.READ, key) == any(key.startswith(each) for each in granted)
         assert sum(key.startswith(each) for each in within) == shown
 
 
@@ -115,10 +119,10 @@ def test_who_shows_what_is_who(tmp_path: Path) -> None:
         (b"a third", None),
         (b"", None),
     ):
-        who = found.of_bearer(shown)
+        who = found.identify_by_token(shown)
         assert (None if who is None else who.name) == expected
     for names, expected in ((["b.example"], "b"), (["c.example"], None), ([], None)):
-        who = found.of_certificate(names)
+        who = found.identify_by_certificate(names)
         assert (None if who is None else who.name) == expected
     assert DIGEST not in repr(found)
 
@@ -221,7 +225,7 @@ def test_the_files_of_http_tls_are_tried_out_where_they_are(tmp_path: Path) -> N
     found = loaded(tmp_path, raw(http_tls=TLS))
     assert found.endpoints == "https://127.0.0.1:7601"
     with pytest.raises(ConfigError, match="No such file") as caught:
-        found.check_certificates_here()
+        found.check_local_certificates()
     assert caught.value.path == "$.http_tls.certificate"
     leaf = trustme.CA().issue_cert("elsewhere.example")
     leaf.cert_chain_pems[0].write_to_path(tmp_path / "n1.pem")

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast_coordinator.addresses import AddressFile
+from holdfast_coordinator.addresses import ConfigAddressBook
 from holdfast_coordinator.config import load
-from holdfast_coordinator.node.types import AdminRefused, Moved
+from holdfast_coordinator.node.types import AdminRefused, MovedMember
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,20 +34,22 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def book(file: Path) -> AddressFile:
-    return AddressFile(load(file, {}), "n1", {})
+def book(file: Path) -> ConfigAddressBook:
+    return ConfigAddressBook(load(file, {}), "n1", {})
 
 
-def test_the_new_addresses_of_one_other_node_are_taken_over(book: AddressFile, file: Path) -> None:
+def test_the_new_addresses_of_one_other_node_are_taken_over(
+    book: ConfigAddressBook, file: Path
+) -> None:
     """Once: asked again, nothing has changed."""
     file.write_text(text(epoch=1, n3=9))
-    moved = Moved("n3", "http://127.0.0.1:7609", "127.0.0.1:7709", ("127.0.0.1", 7709))
+    moved = MovedMember("n3", "http://127.0.0.1:7609", "127.0.0.1:7709", ("127.0.0.1", 7709))
     assert book.reread(frozenset({"n2"})) == (moved,)
     assert book.epoch == 1
     assert book.reread(frozenset({"n2", "n3"})) == ()
 
 
-def test_a_change_after_a_change(book: AddressFile, file: Path) -> None:
+def test_a_change_after_a_change(book: ConfigAddressBook, file: Path) -> None:
     """It is held against what was taken over last, not against what the node was started with."""
     file.write_text(text(epoch=1, n3=9))
     book.reread(NOBODY)
@@ -55,13 +57,13 @@ def test_a_change_after_a_change(book: AddressFile, file: Path) -> None:
     assert [each.name for each in book.reread(NOBODY)] == ["n2"]
 
 
-def test_the_file_may_name_another_node_than_before(book: AddressFile, file: Path) -> None:
+def test_the_file_may_name_another_node_than_before(book: ConfigAddressBook, file: Path) -> None:
     """One that joined. It can move later, as any other."""
     more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
     file.write_text(text(more=more))
     assert book.reread(NOBODY) == ()
     file.write_text(text(epoch=1, more=more.replace("4',", "5',").replace("4'}", "5'}")))
-    moved = Moved("n4", "http://127.0.0.1:7605", "127.0.0.1:7705", ("127.0.0.1", 7705))
+    moved = MovedMember("n4", "http://127.0.0.1:7605", "127.0.0.1:7705", ("127.0.0.1", 7705))
     assert book.reread(NOBODY) == (moved,)
 
 
@@ -81,7 +83,7 @@ def test_the_file_may_name_another_node_than_before(book: AddressFile, file: Pat
     ],
 )
 def test_anything_else_is_refused_and_nothing_is_taken_over(
-    book: AddressFile, file: Path, new: str, words: str
+    book: ConfigAddressBook, file: Path, new: str, words: str
 ) -> None:
     file.write_text(new)
     with pytest.raises(AdminRefused, match=words) as caught:
@@ -92,14 +94,14 @@ def test_anything_else_is_refused_and_nothing_is_taken_over(
     assert [each.name for each in book.reread(NOBODY)] == ["n3"]
 
 
-def test_a_secret_is_not_shown_when_it_has_changed(book: AddressFile, file: Path) -> None:
+def test_a_secret_is_not_shown_when_it_has_changed(book: ConfigAddressBook, file: Path) -> None:
     file.write_text(text(epoch=1, more="secret: 0123456789abcdef0123"))
     with pytest.raises(AdminRefused) as caught:
         book.reread(NOBODY)
     assert "0123456789abcdef0123" not in str(caught.value)
 
 
-def test_a_node_that_is_connected_is_not_moved(book: AddressFile, file: Path) -> None:
+def test_a_node_that_is_connected_is_not_moved(book: ConfigAddressBook, file: Path) -> None:
     file.write_text(text(epoch=1, n3=9))
     with pytest.raises(AdminRefused, match="n3 is connected at its old address; stop it first"):
         book.reread(frozenset({"n2", "n3"}))

@@ -215,15 +215,15 @@ def test_config_check_looks_at_the_nodes_whose_files_are_here(
 ) -> None:
     """Those of the others are on other machines. If none is here at all, that is said."""
     found = loaded(tmp_path)
-    assert found.check_certificates_here() == []
+    assert found.check_local_certificates() == []
     n3 = CertificateFiles(files.ca, tmp_path / "n3.pem", tmp_path / "n3.key")
     issue(ca, n3, "n2")
     with pytest.raises(ConfigError, match="does not name node n3"):
-        found.check_certificates_here()
+        found.check_local_certificates()
     for path in (files.certificate, files.key, n3.certificate, n3.key):
         path.unlink()
     with pytest.raises(ConfigError, match=r"n1\.pem' cannot be read"):
-        found.check_certificates_here()
+        found.check_local_certificates()
 
 
 def test_a_key_that_everybody_can_read_is_a_warning(
@@ -312,4 +312,4 @@ def test_without_the_setting_there_is_nothing_to_check(tmp_path: Path) -> None:
     """The files beside cluster.yml stay as they are."""
     found = loaded(tmp_path, raft_tls=None)
     assert found.raft_tls is None
-    assert found.check_certificates("n1") == found.check_certificates_here() == []
+    assert found.check_certificates("n1") == found.check_local_certificates() == []

@@ -17,7 +17,7 @@ from holdfast_coordinator.config import (
     Address,
     ConfigError,
     HttpLimits,
-    Rate,
+    TenantRateLimit,
     load,
     parse_address,
 )
@@ -99,7 +99,7 @@ def test_what_the_files_comments_suggest_is_valid(write):
         Quota(prefix="reports/", holds=100, waiters=500),
         Quota(owner="nightly-batch", sessions=10),
     )
-    assert loaded.rates == (Rate("reports/", None, 50),)
+    assert loaded.rates == (TenantRateLimit("reports/", None, 50),)
 
 
 def test_the_certificates_that_the_files_comments_suggest_are_each_nodes_own(write):
@@ -120,10 +120,10 @@ def test_the_certificates_that_the_files_comments_suggest_are_each_nodes_own(wri
     assert loaded.raft_tls is not None
     below = path.parent / "tls"
     assert loaded.http_tls is not None
-    assert loaded.http_tls.of("n2").certificate == below / "n2-http.pem"
+    assert loaded.http_tls.files_for_node("n2").certificate == below / "n2-http.pem"
     assert loaded.access is not None
     files = CertificateFiles(below / "ca.pem", below / "n2.pem", below / "n2.key")
-    assert loaded.raft_tls.of("n2") == files
+    assert loaded.raft_tls.files_for_node("n2") == files
     assert load(ROOT / "cluster.yml", {}).raft_tls is None
 
 
@@ -147,15 +147,15 @@ def test_a_quota_goes_to_whom_it_is_counted_by(write):
         ttl_ms_min=50,
         quotas=(Quota(prefix="pay/", holds=5, waiters=6), Quota(owner="batch", sessions=2)),
     )
-    assert loaded.rates == (Rate("pay/", None, 7), Rate(None, "web", 3))
+    assert loaded.rates == (TenantRateLimit("pay/", None, 7), TenantRateLimit(None, "web", 3))
 
 
 def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
     """They go to it as text, quotas and all."""
     quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
     limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits
-    given = json.loads(json.dumps(compaction.parameters(limits)))
-    assert compaction.limits_of(given["limits"]) == limits
+    given = json.loads(json.dumps(compaction.job_parameters(limits)))
+    assert compaction.parse_limits(given["limits"]) == limits
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ def test_the_home_folder_is_expanded_wherever_a_file_is_named(
     assert loaded.secret.reveal() == SECRET.encode()
     assert loaded.raft_tls is not None
     assert loaded.http_tls is not None
-    for files in (loaded.raft_tls.of("n1"), loaded.http_tls.of("n1")):
+    for files in (loaded.raft_tls.files_for_node("n1"), loaded.http_tls.files_for_node("n1")):
         assert (files.ca, files.certificate) == (home / "ca.pem", home / "n1.pem")
         assert files.key == tmp_path / "n.key"
     assert load(loaded.file, {"HOLDFAST_SECRET_FILE": "~/secret"}).has_secret

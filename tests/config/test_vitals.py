@@ -12,11 +12,16 @@ import trustme
 import yaml
 
 from holdfast.reading.certificate_dates import not_after_ms
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
-from holdfast_coordinator.node.report import SyncTimes
-from holdfast_coordinator.node.vitals import SYNCS_KEPT, VitalSigns, settings_of, sync_times
+from holdfast_coordinator.node.report import DiskSyncTimes
+from holdfast_coordinator.node.vitals import (
+    SYNC_SAMPLES_MAX,
+    HealthCollector,
+    summarize_settings,
+    sync_times,
+)
 
 ENDS = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 LATER = datetime(2062, 1, 2, tzinfo=UTC)
@@ -82,7 +87,7 @@ def test_certificates_of_the_configuration_are_told_with_the_reason_if_they_cann
     leaf = trustme.CA().issue_cert("n1", not_after=ENDS)
     (tmp_path / "n1.pem").write_bytes(leaf.cert_chain_pems[0].bytes())
     tls = {"ca": "ca.pem", "certificate": "{node}.pem", "key": "n1.key"}
-    signs = VitalSigns(written(tmp_path, raft_tls=tls), "n1")
+    signs = HealthCollector(written(tmp_path, raft_tls=tls), "n1")
     certificate, ca = signs.read().certificates
     assert (certificate.use, certificate.error) == ("raft_tls.certificate", None)
     assert certificate.not_after_ms == int(ENDS.timestamp() * 1000)
@@ -92,16 +97,16 @@ def test_certificates_of_the_configuration_are_told_with_the_reason_if_they_cann
 def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
     """A bounded number of them."""
     passed_on: list[float] = []
-    signs = VitalSigns(written(tmp_path), "n1", stalls=lambda: 7)
-    observe = signs.observing(passed_on.append)
-    assert signs.read().syncs == SyncTimes()
-    for number in range(SYNCS_KEPT + 50):
+    signs = HealthCollector(written(tmp_path), "n1", stalls=lambda: 7)
+    observe = signs.wrap_sync_observer(passed_on.append)
+    assert signs.read().syncs == DiskSyncTimes()
+    for number in range(SYNC_SAMPLES_MAX + 50):
         observe(number / 1000)
     told = signs.read()
-    assert len(passed_on) == SYNCS_KEPT + 50
-    assert told.syncs == SyncTimes(SYNCS_KEPT, 550_000, 1_040_000, 1_049_000)
+    assert len(passed_on) == SYNC_SAMPLES_MAX + 50
+    assert told.syncs == DiskSyncTimes(SYNC_SAMPLES_MAX, 550_000, 1_040_000, 1_049_000)
     assert (told.stalls, told.certificates) == (7, ())
-    assert sync_times([0.25]) == SyncTimes(1, 250_000, 250_000, 250_000)
+    assert sync_times([0.25]) == DiskSyncTimes(1, 250_000, 250_000, 250_000)
 
 
 @pytest.mark.parametrize(
@@ -122,15 +127,19 @@ def test_a_setting_that_nodes_ought_to_share_shows_when_it_differs(
     tmp_path: Path, changes: dict[str, Any], differ: set[str]
 ) -> None:
     """And the secret never does, nor a digest of it."""
-    usual, changed = settings_of(written(tmp_path)), settings_of(written(tmp_path, **changes))
+    usual, changed = (
+        summarize_settings(written(tmp_path)),
+        summarize_settings(written(tmp_path, **changes)),
+    )
     assert {name for name in usual if usual[name] != changed[name]} == differ
 
 
-@pytest.mark.parametrize("level", [0, HIGHEST + 1, -1])
+@pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])
 def test_a_format_level_that_this_version_does_not_know_is_refused(
     tmp_path: Path, level: int
 ) -> None:
     with pytest.raises(
-        config.ConfigError, match=f"outside 1 to {HIGHEST}, the format levels that this version"
+        config.ConfigError,
+        match=f"outside 1 to {HIGHEST_LEVEL}, the format levels that this version",
     ):
         written(tmp_path, format_level_max=level)

@@ -14,7 +14,7 @@ import pytest
 from django.conf import settings
 
 import holdfast
-from holdfast.stores.memory.store import node_of
+from holdfast.stores.memory.store import get_memory_node
 from holdfast_coordinator.local_cluster import free_ports
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Locks:
     def expire_all(self) -> None:
         """Every session ends, as if its client had been frozen for longer than its lease. Clients learn of it at their next
         renewal."""
-        node = node_of(self.address)
+        node = get_memory_node(self.address)
         for session in node.read(lambda machine: list(machine.state.sessions)):
             node.expire(session)
 

@@ -19,7 +19,7 @@ from holdfast.table import Limits
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
-from holdfast_coordinator.service_manager import PINGS_PER_WATCHDOG, ServiceManager
+from holdfast_coordinator.service_manager import PINGS_PER_WATCHDOG, SystemdNotifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -67,7 +67,7 @@ def test_the_variables_are_taken_and_no_child_gets_them() -> None:
         "WATCHDOG_PID": "7",
         "HOME": "/",
     }
-    assert ServiceManager.of(environ, 7).ping_seconds == 30 / PINGS_PER_WATCHDOG
+    assert SystemdNotifier.from_environment(environ, 7).ping_seconds == 30 / PINGS_PER_WATCHDOG
     assert environ == {"HOME": "/"}
 
 
@@ -84,13 +84,13 @@ def test_the_variables_are_taken_and_no_child_gets_them() -> None:
 )
 def test_without_a_watchdog_for_this_process_none_is_fed(environ: dict[str, str]) -> None:
     """Such as one that is meant for a parent, or a variable that somebody left in a shell."""
-    assert ServiceManager.of(environ, 7).ping_seconds is None
+    assert SystemdNotifier.from_environment(environ, 7).ping_seconds is None
 
 
 async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Manager) -> None:
     """The status, which changes here with every look, goes on being told; the watchdog's word does not, until all is well again."""
     alive, looks = True, iter(range(1_000_000))
-    told = ServiceManager(manager.address, watchdog_seconds=0.03)
+    told = SystemdNotifier(manager.address, watchdog_seconds=0.03)
     told.ready(lambda: alive, lambda: f"look {next(looks)}")
     assert await manager.hear() == {"READY": "1", "STATUS": "look 0"}
     assert (await manager.hear())["WATCHDOG"] == "1"
@@ -109,22 +109,22 @@ async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Ma
 async def test_an_abstract_address_is_understood() -> None:
     """systemd may use one; `@` stands for the byte 0."""
     with contextlib.closing(Manager(f"@holdfast-test-{os.getpid()}")) as manager:
-        ServiceManager(manager.address).stopping()
+        SystemdNotifier(manager.address).stopping()
         assert "STOPPING" in await manager.hear()
 
 
 async def test_a_manager_that_is_not_there_or_does_not_listen_costs_nothing(tmp_path: Path) -> None:
     """Nothing raises and nothing waits: with no socket at all, and with one whose queue is full."""
-    ServiceManager(str(tmp_path / "none")).stopping()
+    SystemdNotifier(str(tmp_path / "none")).stopping()
     with contextlib.closing(Manager(str(tmp_path / "deaf"))) as deaf:
-        told = ServiceManager(deaf.address)
+        told = SystemdNotifier(deaf.address)
         for _ in range(10_000):
             told.stopping()
 
 
 async def test_the_status_is_one_short_line(manager: Manager) -> None:
     """Whatever is in it: a second line would be another word to the manager."""
-    ServiceManager(manager.address).ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
+    SystemdNotifier(manager.address).ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
     heard = await manager.hear()
     assert set(heard) == {"READY", "STATUS"}
     assert len(heard["STATUS"]) == 200
@@ -137,14 +137,14 @@ async def test_a_node_whose_housekeeping_has_died_is_not_alive() -> None:
         "n1", lambda node: log.attach("n1", node), clock_ns=lambda: 0, limits=Limits(), cluster="c",
         members={"n1": ("h", "r")}, session_ref_key=b"",
     )  # fmt: skip
-    assert not node.keeps_house
+    assert not node.is_housekeeping_alive
     await node.start()
-    assert node.keeps_house
+    assert node.is_housekeeping_alive
     assert node._housekeeping is not None
     died_at = asyncio.get_running_loop().time() - 60
     node._housekeeping.cancel()
     node._housekeeping = asyncio.get_running_loop().call_at(died_at, lambda: None)
-    assert not node.keeps_house
+    assert not node.is_housekeeping_alive
     await node.stop()
 
 

@@ -33,9 +33,9 @@ def test_its_configuration_is_one_that_three_machines_can_run_on(tmp_path: Path)
     assert found.access is not None
     assert found.http_tls is not None
     who = {identity.name: identity for identity in found.access.identities}
-    assert who["payments"].may(Right.ACQUIRE, "payments/1")
-    assert not who["payments"].may(Right.READ, "payments/1")
-    assert who["ann"].may_all(Right.ADMIN)
+    assert who["payments"].can_access(Right.ACQUIRE, "payments/1")
+    assert not who["payments"].can_access(Right.READ, "payments/1")
+    assert who["ann"].can_access_all_keys(Right.ADMIN)
     assert who["prometheus"].rights == {}
 
 
@@ -71,14 +71,14 @@ def test_its_commands_make_certificates_that_nodes_and_strict_clients_take(tmp_p
         chain = ["-CAfile", f"{authority}-ca.pem", f"{name}.pem"]
         strict = ["openssl", "verify", "-x509_strict", *chain]
         subprocess.run(strict, cwd=tmp_path, check=True, capture_output=True)  # noqa: S603 - names of this test
-        at_node = certificates.shake_hands(
+        at_node = certificates.handshake_in_memory(
             strict_client(tmp_path / f"{authority}-ca.pem"), server_of(tmp_path / name)
         )
         assert at_node[0].version() == "TLSv1.3"
     shown = (tmp_path / "n1-http.pem", tmp_path / "n1-http.key")
-    served = server_certificates.ServerFiles(*shown, ca=callers)
-    server_certificates.load(served)
-    assert server_certificates.warnings(served, "n1.example") == []
+    served = server_certificates.HttpsCertificateFiles(*shown, ca=callers)
+    server_certificates.load_server_context(served)
+    assert server_certificates.find_certificate_warnings(served, "n1.example") == []
     holdfast.tls_context(
         ca_file=nodes,
         certificate_file=tmp_path / "worker.pem",

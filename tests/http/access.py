@@ -6,9 +6,9 @@ import hashlib
 from typing import Any
 
 from holdfast_coordinator import access
-from holdfast_coordinator.access import Access, GrantFile, IdentityFile
+from holdfast_coordinator.access import IdentityRegistry, IdentitySettings, PermissionSettings
 
-EVERYTHING = [GrantFile(["acquire", "read", "force"]), GrantFile(["admin"])]
+EVERYTHING = [PermissionSettings(["acquire", "read", "force"]), PermissionSettings(["admin"])]
 
 
 def credential(name: str) -> str:
@@ -20,16 +20,16 @@ def bearer(name: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {credential(name)}"}
 
 
-def identity(name: str, *may: GrantFile, **more: Any) -> IdentityFile:
+def identity(name: str, *may: PermissionSettings, **more: Any) -> IdentitySettings:
     digest = hashlib.sha256(credential(name).encode()).hexdigest()
-    return IdentityFile(name, **{"bearer_sha256": [digest], "may": list(may)} | more)
+    return IdentitySettings(name, **{"bearer_sha256": [digest], "may": list(may)} | more)
 
 
-def access_of(*identities: IdentityFile, **more: Any) -> Access:
-    written = access.AccessFile(list(identities), **more)
-    return access.checked(written, by_certificate=True)
+def access_of(*identities: IdentitySettings, **more: Any) -> IdentityRegistry:
+    written = access.AccessSettings(list(identities), **more)
+    return access.parse_access(written, by_certificate=True)
 
 
-def grant(right: str, *prefixes: str) -> GrantFile:
+def grant(right: str, *prefixes: str) -> PermissionSettings:
     """Under these prefixes; none: for every key."""
-    return GrantFile([right], list(prefixes) or None)
+    return PermissionSettings([right], list(prefixes) or None)

@@ -23,14 +23,14 @@ from holdfast.table import (
     Refused,
     Withdraw,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.node.report import (
     CertificateReport,
+    DiskSyncTimes,
     NodeReport,
     PeerReport,
-    SyncTimes,
-    Vitals,
+    ProcessHealth,
 )
 from holdfast_coordinator.node.types import (
     AdminRefused,
@@ -40,7 +40,11 @@ from holdfast_coordinator.node.types import (
     StorageStatus,
     Unknown,
 )
-from holdfast_coordinator.raft.snapshot.snapshots import Header, describe, encode_header
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotHeader,
+    describe_snapshot,
+    encode_header,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -77,7 +81,7 @@ class FakeNode:
         self._told: list[Callable[[], None]] = []
         self.wall_ms = 1_700_000_000_000
 
-    def turn_away(self, tenant: str = "") -> int | None:
+    def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         return 1_234 if self.is_full and tenant not in self.with_room else None
 
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
@@ -114,7 +118,7 @@ class FakeNode:
                 answer = self.answers.pop(0)
                 if isinstance(answer, BaseException):
                     raise answer
-                submission.answer(answer)
+                submission.respond(answer)
             else:
                 origins[self._origin()] = submission
         if not origins:
@@ -126,7 +130,7 @@ class FakeNode:
                 self._streamed[origin] = submission
                 self.queued.set()
             else:
-                submission.answer(outcome)
+                submission.respond(outcome)
 
     def abandon(self, submission: Submission) -> None:
         for origin, waiting in self._streamed.items():
@@ -150,7 +154,7 @@ class FakeNode:
         copy.state.totals.deadlocks = 0
         return copy.state_hash()
 
-    async def whole(self) -> Machine:
+    async def readable_table(self) -> Machine:
         return self.machine
 
     async def barrier(self) -> Refused | Unknown | None:
@@ -196,8 +200,8 @@ class FakeNode:
 
     def report(self) -> NodeReport:
         peers = (PeerReport("n2", connected=False), PeerReport("n3", True, "0.2", 3))
-        vitals = Vitals(
-            SyncTimes(1_000, 700, 2_000, 9_000),
+        vitals = ProcessHealth(
+            DiskSyncTimes(1_000, 700, 2_000, 9_000),
             (CertificateReport("raft_tls.certificate", "n1.pem", 1_800_000_000_000),),
             {"limits": "af82"},
             disk_free_bytes=1 << 30,
@@ -233,7 +237,9 @@ class FakeNode:
         if self.admin_refusal is not None:
             raise self.admin_refusal
         payload = self.machine.snapshot()
-        head = encode_header(Header(describe(3, 2, payload), "test", installed=False))
+        head = encode_header(
+            SnapshotHeader(describe_snapshot(3, 2, payload), "test", installed=False)
+        )
         return head, BytesReader(payload)
 
     def session_ref(self, session: str) -> str:
@@ -246,7 +252,9 @@ class FakeNode:
     def _apply(
         self, operations: tuple[tuple[Origin, Operation], ...], elapsed_ms: int = 0
     ) -> dict[Origin, Outcome]:
-        outcomes = dict(self.machine.apply(Entry(1, elapsed_ms, operations, self.wall_ms, HIGHEST)))
+        outcomes = dict(
+            self.machine.apply(Entry(1, elapsed_ms, operations, self.wall_ms, HIGHEST_LEVEL))
+        )
         for origin, outcome in outcomes.items():
             waiting = self._waiting.get(origin)
             if waiting is not None and not isinstance(outcome, Queued):
@@ -255,7 +263,7 @@ class FakeNode:
             streamed = self._streamed.get(origin)
             if streamed is not None and not isinstance(outcome, Queued):
                 del self._streamed[origin]
-                streamed.answer(outcome)
+                streamed.respond(outcome)
         self.tell()
         return outcomes
 

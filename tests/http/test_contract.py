@@ -20,7 +20,7 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from holdfast import wire
 from holdfast.protocol import bodies
-from holdfast.reading.spelling import hidden
+from holdfast.reading.spelling import find_invisible_character
 from holdfast.table import ClosedBy, Ended, Limits, Record
 from holdfast.table.event_log import Kind
 from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
@@ -243,7 +243,7 @@ def _has_misspelled_key(body: Any) -> bool:
     """Return whether one of `keys` breaks the Unicode rules that the document states only in words."""
     keys = body.get("keys") if isinstance(body, dict) else None
     return isinstance(keys, list) and any(
-        hidden(key) or key != unicodedata.normalize("NFC", key).strip()
+        find_invisible_character(key) or key != unicodedata.normalize("NFC", key).strip()
         for key in keys
         if isinstance(key, str)
     )

@@ -23,7 +23,7 @@ from holdfast.table import Limits
 from holdfast.table.codec import decode_operation, encode_operation
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import authentication
-from holdfast_coordinator.http.routes import calls
+from holdfast_coordinator.http.routes import handler_context
 from holdfast_coordinator.http.server import problem_responses
 
 from .access import access_of, identity
@@ -42,7 +42,7 @@ READS: dict[type[msgspec.Struct], Callable[[Any], Any]] = {
     bodies.RemoveMemberBody: lambda body: None,
     bodies.ReadBody: lambda body: requests.read(body, 1_000),
     bodies.ExplainBody: requests.explain,
-    bodies.LateWriteBody: requests.late_write,
+    bodies.LateWriteBody: requests.validate_late_write,
     bodies.ClosedReadBody: lambda body: requests.read_closed(body, 1_000),
     bodies.HistoryBody: lambda body: requests.read_history(body, 1_000),
     bodies.TopBody: lambda body: requests.read_top(body, 1_000),
@@ -182,14 +182,23 @@ def test_a_good_body_with_some_bytes_changed(msgpack: bool, seed: int, edits: in
 @fuzz
 @given(raw=st.one_of(text, st.text("key=&%+;0123456789abcdefABCDEF\ud800", max_size=60)))
 def test_any_query(raw: str) -> None:
-    for read in (queries.locks, queries.check, queries.closed, queries.history):
+    for read in (
+        queries.parse_locks_query,
+        queries.parse_token_check_query,
+        queries.parse_closed_query,
+        queries.parse_history_query,
+    ):
         status = 400
         try:
             values = queries.parse(
-                raw, queries.LOCKS | queries.CHECK | queries.CLOSED | queries.HISTORY
+                raw,
+                queries.LOCKS_PARAMETERS
+                | queries.CHECK_PARAMETERS
+                | queries.CLOSED_PARAMETERS
+                | queries.HISTORY_PARAMETERS,
             )
             read(values)
-            queries.consistency(values)
+            queries.parse_consistency(values)
         except Problem as problem:
             status = problem.status
         assert status == 400
@@ -199,9 +208,11 @@ def test_any_query(raw: str) -> None:
 @given(st.lists(st.one_of(text, text.map(lambda t: f"Bearer {t}")), max_size=3))
 def test_any_authorization_is_nobody(written: list[str]) -> None:
     access = access_of(identity("a"))
-    assert authentication.find(access, written, None) is None
+    assert authentication.find_identity(access, written, None) is None
     assert (
-        authentication.find(access, written, {"subjectAltName": (("DNS", "x"), ("URI", "y"))})
+        authentication.find_identity(
+            access, written, {"subjectAltName": (("DNS", "x"), ("URI", "y"))}
+        )
         is None
     )
 
@@ -257,7 +268,7 @@ async def test_any_bytes_on_a_connection(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pieces of HTTP in any order: what comes back are answers without a 5xx, no fault is logged, and the next caller is served."""
-    monkeypatch.setattr(calls, "BODY_READ_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(handler_context, "BODY_READ_SECONDS_MAX", 0.1)
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=100))
     chance = random.Random(2)  # noqa: S311
     answered = 0

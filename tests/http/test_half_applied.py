@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast_coordinator.config import Rate
-from holdfast_coordinator.node.applied_table import HalfApplied
+from holdfast_coordinator.config import TenantRateLimit
+from holdfast_coordinator.node.applied_table import HalfAppliedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,17 +51,17 @@ class Pausing:
     @property
     def machine(self) -> Machine:
         if not self._whole.is_set():
-            raise HalfApplied
+            raise HalfAppliedError
         return self._node.machine
 
-    async def whole(self) -> Machine:
+    async def readable_table(self) -> Machine:
         self.looked_for.set()
         await self._whole.wait()
         return self._node.machine
 
     async def barrier(self) -> Refused | Unknown | None:
         """An entry of its own, so that it passes only behind the one that is half applied."""
-        await self.whole()
+        await self.readable_table()
         return await self._node.barrier()
 
     def pause(self) -> None:
@@ -77,7 +77,7 @@ async def test_who_looks_at_the_table_waits_for_the_end_of_an_entry(
     serve: Callable[..., Any], node: FakeNode, method: str, path: str, how: dict[str, Any]
 ) -> None:
     pausing = Pausing(node)
-    caller: Caller = await serve(pausing, rates=[Rate("", None, 1_000)])
+    caller: Caller = await serve(pausing, rates=[TenantRateLimit("", None, 1_000)])
     await caller.open(SESSION)
     await caller.acquire("k", session=SESSION, request_id=1)
     pausing.pause()

@@ -70,7 +70,7 @@ def test_the_same_holds_for_an_entry_of_the_stream(entry: type[msgspec.Struct]) 
         msgspec.msgpack.encode([given, given + nulls, [*given[:2], *(None for _ in given[2:]), {}]])
     )
     assert null == absent
-    assert isinstance(wrong, frames.Wrong)
+    assert isinstance(wrong, frames.InvalidEntry)
 
 
 def test_a_null_beside_a_fault_hides_nothing() -> None:

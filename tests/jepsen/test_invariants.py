@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_NO_OP, ENTRY_OWN
+from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_APPLICATION, ENTRY_NO_OP
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
 from holdfast_jepsen.checker.raft_invariants import RaftInvariants, _Log
@@ -39,13 +39,13 @@ def run_with(owner: type, name: str, value: Any) -> Outcome:
 
 
 @pytest.mark.parametrize(
-    "command", [ENTRY_OWN + b"b", ENTRY_NO_OP, ENTRY_ADMIT + bytes(16) + b"n1"]
+    "command", [ENTRY_APPLICATION + b"b", ENTRY_NO_OP, ENTRY_ADMIT + bytes(16) + b"n1"]
 )
 def test_one_index_and_term_is_one_entry_of_whatever_type(command: bytes) -> None:
     """An entry of the machine and a no-op of one index and term differ as much as two entries of the machine do."""
     seen = watch()
-    seen.on_append("n1", 5, 2, ENTRY_OWN + b"a", 2)
-    seen.on_append("n2", 5, 2, ENTRY_OWN + b"a", 2)
+    seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
+    seen.on_append("n2", 5, 2, ENTRY_APPLICATION + b"a", 2)
     assert seen.violations == []
     seen.on_append("n3", 5, 2, command, 2)
     assert seen.violations == ["n3 has another entry 5 of term 2 than somebody else"]
@@ -54,10 +54,10 @@ def test_one_index_and_term_is_one_entry_of_whatever_type(command: bytes) -> Non
 def test_what_stands_in_place_of_a_snapshot_is_no_entry() -> None:
     """A log that begins anew begins with an entry that nobody sent; what follows it is compared."""
     seen = watch()
-    seen.on_append("n1", 5, 2, ENTRY_OWN + b"a", 2)
+    seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
     seen.on_append("n2", 5, 2, ENTRY_NO_OP, None)
     assert seen.violations == []
-    seen.on_append("n3", 5, 2, ENTRY_OWN + b"a", 1)
+    seen.on_append("n3", 5, 2, ENTRY_APPLICATION + b"a", 1)
     assert seen.violations == ["n3 has entry 5 of term 2 after one of term 1"]
 
 
@@ -128,7 +128,7 @@ def test_an_honest_product_is_not_accused() -> None:
 def test_the_harness_syncs_nothing_in_place_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
     """A kernel that cuts its log and does not sync is left with a journal that has something to write."""
     is_dirty: list[bool] = []
-    cut_log = Kernel.cut_log
+    cut_log = Kernel.compact_log
 
     def looking(kernel: Kernel, first_index: int) -> None:
         with monkeypatch.context() as without:
@@ -137,7 +137,7 @@ def test_the_harness_syncs_nothing_in_place_of_the_product(monkeypatch: pytest.M
         is_dirty.append(kernel._journal._is_dirty())
         kernel._journal.sync()
 
-    monkeypatch.setattr(Kernel, "cut_log", looking)
+    monkeypatch.setattr(Kernel, "compact_log", looking)
     plan = (Fault(3 * SECOND, "lost-chunks", SECOND, 1),)
     run(1, variant=Variant(plan=plan, pace=1), fault_seconds=4.0)
     assert any(is_dirty)

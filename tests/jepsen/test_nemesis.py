@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.faults import plan
 from holdfast_jepsen.faults.nemesis import Nemesis
 from holdfast_jepsen.faults.plan import Fault
@@ -56,7 +56,7 @@ def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
     """On three machines that run; those that `connects` have connections by the first second."""
     world = World()
     network = Network(world, Rng(1, "network"))
-    network.introduce = lambda one, other: connects
+    network.build_introduction = lambda one, other: connects
     servers = [Machine(name, world) for name in NAMES]
     for server in servers:
         network.add(server)
@@ -170,7 +170,7 @@ def test_a_full_disk_counts_once() -> None:
     error = disks.full(lambda: told.append(None))
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
-            error.before(Step("write", "a"))
+            error.before(DiskOperation("write", "a"))
     assert len(told) == 1
 
 
@@ -196,10 +196,10 @@ def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
     crash = disks.crash(2, lambda: told.append(None))
-    crash.before(Step("write", "a"))
+    crash.before(DiskOperation("write", "a"))
     assert not told
     with pytest.raises(OSError, match="error"):
-        crash.before(Step("sync", "a"))
+        crash.before(DiskOperation("sync", "a"))
     assert told
 
     def run_with(at_ms: int) -> Outcome:

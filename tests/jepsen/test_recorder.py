@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent
 from holdfast.connection.http import response_from_http
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol.requests import Request
 from holdfast_jepsen.checker import linearizability, orders
 from holdfast_jepsen.history import History, Lease, Operation, Seen
@@ -26,7 +26,7 @@ from holdfast_jepsen.workloads.recorder import (
 
 SESSION = "c1-0123456789abcdef"
 SECOND, MILLISECOND = 1_000_000_000, 1_000_000
-NOT_SENT, SILENCE = NotSent("nobody listens"), NoAnswer("silence")
+NOT_SENT, SILENCE = NotSent("nobody listens"), NoResponse("silence")
 
 
 class Script:
@@ -36,7 +36,7 @@ class Script:
         self.told = list(told)
         self.now = 0
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         self.now += SECOND
         told = self.told.pop(0)
         if isinstance(told, Exception):
@@ -66,7 +66,7 @@ def made(history: History, script: Script) -> Recorder:
 
 
 async def attempt(recorder: Recorder, call: type, body: dict[str, Any]) -> None:
-    with contextlib.suppress(NotSent, NoAnswer):
+    with contextlib.suppress(NotSent, NoResponse):
         await recorder.attempt("n1", call(**body), seconds=9.0)
 
 

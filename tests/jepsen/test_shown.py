@@ -13,7 +13,7 @@ from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast.table import top as product_top
 from holdfast.table import views as product_views
 from holdfast.table.scanning import IN_USE, Scan
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.checker import shown
 from holdfast_jepsen.sim import run as runs
 from holdfast_jepsen.workloads.promises import Promises
@@ -56,7 +56,7 @@ def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) 
 
 
 def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> None:
-    with mock.patch.object(product_views, "holds_before", return_value=iter(())):
+    with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
         [wrong] = shown.wrong_explanation(machine.state, "k1")
     assert "waits for" in wrong
 
@@ -93,14 +93,17 @@ def test_a_holder_has_the_time_that_was_agreed_on_and_a_warning(
 
 def test_a_transport_that_loses_messages_is_seen() -> None:
     """Raft would go on all the same, only slower."""
-    send, sent = Network.send_messages, [0]
+    send, sent = PeerNetwork.send_messages, [0]
 
-    def losing(self: Network, peer: str, messages: Any) -> None:
+    def losing(self: PeerNetwork, peer: str, messages: Any) -> None:
         sent[0] += 1
         if sent[0] % 50:
             send(self, peer, messages)
 
-    with mock.patch.object(runs, "WIRED", 1.0), mock.patch.object(Network, "send_messages", losing):
+    with (
+        mock.patch.object(runs, "WIRED", 1.0),
+        mock.patch.object(PeerNetwork, "send_messages", losing),
+    ):
         outcome = runs.run(0, fault_seconds=1)
     assert outcome.verdict == "invalid"
     assert "which has said something else" in outcome.reasons[0]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_coordinator.raft.core.messages import ENTRY_OWN, Append, Vote
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, Append, Vote
 from holdfast_jepsen.sim import wire
 from holdfast_jepsen.sim.rng import Rng
 
-APPEND = Append(3, 1, 7, 2, 99, ((3, ENTRY_OWN + b"an entry" * 20),))
+APPEND = Append(3, 1, 7, 2, 99, ((3, ENTRY_APPLICATION + b"an entry" * 20),))
 
 
 @pytest.mark.parametrize(("kind", "content"), [("raft", [Vote(3), APPEND]), ("application", b"x")])

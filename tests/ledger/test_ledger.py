@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import create_engine, inspect, text
 
 from holdfast.fencing import Stale
-from holdfast.stores.address import sql_address
+from holdfast.stores.address import normalize_sql_url
 from holdfast_ledger import (
     Books,
     Duplicate,
@@ -40,7 +40,7 @@ def test_a_file_may_be_named_as_text(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_a_table_of_the_application_is_not_taken_for_the_ledger_s(target: str) -> None:
     """The first capture would fail, after the provider was called. Nothing is created beside it either."""
-    engine = create_engine(sql_address(target))
+    engine = create_engine(normalize_sql_url(target))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE payments (id integer, amount integer)"))
     with pytest.raises(ValueError, match="'payments' of this database is not the ledger's"):

@@ -9,7 +9,7 @@ import pytest
 from holdfast.table import Acquire, CloseSession, OpenSession, Operation, RenewSession
 from holdfast.table.outcomes import Closed, Granted, Renewed
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfApplied
+from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from scripted_nodes import scripted_node
 
@@ -58,14 +58,14 @@ async def test_nobody_sees_the_half_of_an_entry(pair: Pair) -> None:
     and who is to be answered is answered after the last step."""
     slow = pair.slow
     closing = asyncio.ensure_future(slow.submit(CloseSession(SESSION)))
-    while slow.is_whole:
+    while slow.is_table_readable:
         await pair.turn()
     index = slow.engine.applied_index
-    with pytest.raises(HalfApplied):
+    with pytest.raises(HalfAppliedError):
         slow.machine.counts()
-    reading = asyncio.ensure_future(slow.whole())
+    reading = asyncio.ensure_future(slow.readable_table())
     turns = 0
-    while not slow.is_whole:
+    while not slow.is_table_readable:
         assert not closing.done()
         assert not reading.done()
         assert (slow.engine.applied_index, slow.status().applied_index) == (index, index)
@@ -93,7 +93,7 @@ async def test_readers_get_a_turn_between_two_long_entries(pair: Pair) -> None:
 
     async def read() -> None:
         while pair.slow.engine.applied_index < pair.log.committed or not seen:
-            seen.append((await pair.slow.whole()).counts().holds)
+            seen.append((await pair.slow.readable_table()).counts().holds)
             await asyncio.sleep(0)
 
     reading = asyncio.ensure_future(read())
@@ -107,14 +107,14 @@ async def test_no_entry_begins_before_a_waiting_reader_has_looked(pair: Pair) ->
     """Also if the node could go on in the same turn of its loop."""
     slow = pair.slow
     closing = asyncio.ensure_future(pair.quick.submit(CloseSession(SESSION)))
-    while slow.is_whole:
+    while slow.is_table_readable:
         await pair.turn()
     following = asyncio.ensure_future(pair.quick.submit(CloseSession(OTHER)))
-    reading = asyncio.ensure_future(slow.whole())
+    reading = asyncio.ensure_future(slow.readable_table())
     while not following.done():
         await pair.turn()
-    assert not slow.is_whole
-    while not slow.is_whole:
+    assert not slow.is_table_readable
+    while not slow.is_table_readable:
         pair.log.step()
     index = slow.engine.applied_index
     pair.log.step()
@@ -127,9 +127,9 @@ async def test_a_state_that_is_taken_over_ends_what_was_half_done(pair: Pair) ->
     """A leader's snapshot holds the entry; readers go on with the new state."""
     slow, quick = pair.slow, pair.quick
     closing = asyncio.ensure_future(quick.submit(CloseSession(SESSION)))
-    while slow.is_whole:
+    while slow.is_table_readable:
         await pair.turn()
-    reading = asyncio.ensure_future(slow.whole())
+    reading = asyncio.ensure_future(slow.readable_table())
     await pair.turn()
     pair.log.frozen.add("slow")
     index = pair.log.committed
@@ -173,7 +173,7 @@ async def test_a_node_may_begin_to_lead_while_it_answers_a_long_entry(pair: Pair
         asyncio.ensure_future(slow.submit(Acquire((f"k/{n}",), OTHER, wait_ms=30_000)))
         for n in range(HELD)
     ]
-    while (await slow.whole()).counts().waiters < HELD:
+    while (await slow.readable_table()).counts().waiters < HELD:
         await pair.turn()
     asked = CloseSession(SESSION), Acquire(("last",), OTHER), RenewSession(OTHER)
     closing, last, renewing = [asyncio.ensure_future(slow.submit(each)) for each in asked]

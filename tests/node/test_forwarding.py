@@ -15,7 +15,7 @@ from holdfast_coordinator.node.forwarding import (
     FORWARD_AGAIN_MS,
     OPERATIONS_PER_MESSAGE_MAX,
     RENEWAL_BATCH_DELAY_MS,
-    Forwarding,
+    OperationForwarder,
     UnreadableMessage,
 )
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
@@ -59,7 +59,7 @@ class Node:
         self.line = Line()
         self.submissions = SubmissionTracker()
         self.batcher = Batcher(lambda: self.now_ns)
-        self.forwarding = Forwarding(
+        self.forwarding = OperationForwarder(
             "n1", self.line, self.submissions, self.batcher, lambda: self.now_ns
         )
         self.forwarding.leader = leader

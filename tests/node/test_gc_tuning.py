@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast_coordinator.node.gc_tuning import Collector
+from holdfast_coordinator.node.gc_tuning import GcTuner
 
 
 class Cycle:
@@ -17,14 +17,14 @@ class Cycle:
 
 
 @pytest.fixture
-def collector() -> Iterator[Collector]:
-    made = Collector(collections_per_sweep=3)
+def collector() -> Iterator[GcTuner]:
+    made = GcTuner(collections_per_sweep=3)
     made.install()
     yield made
     made.remove()
 
 
-def test_what_survived_a_full_collection_is_set_aside(collector: Collector) -> None:
+def test_what_survived_a_full_collection_is_set_aside(collector: GcTuner) -> None:
     gc.collect()
     assert gc.get_freeze_count() > 1_000
     table = [[number] for number in range(1_000)]
@@ -34,7 +34,7 @@ def test_what_survived_a_full_collection_is_set_aside(collector: Collector) -> N
 
 
 def test_a_young_cycle_is_found_as_ever_and_an_old_one_at_the_next_sweep(
-    collector: Collector,
+    collector: GcTuner,
 ) -> None:
     gc.collect()
     young = weakref.ref(Cycle())

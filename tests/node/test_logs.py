@@ -14,9 +14,9 @@ import structlog
 
 from holdfast.table import Limits
 from holdfast_coordinator.config import ConfigError, load
-from holdfast_coordinator.logs import LogFile, chosen_format, configure
+from holdfast_coordinator.logs import LogSettings, configure, resolve_log_format
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.readiness import ReadinessLog, sentence, why_not_ready
+from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line, why_not_ready
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
 
 def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.StringIO) -> None:
     """From structlog and from the standard library alike."""
-    configure(LogFile(), "n1", stream)
+    configure(LogSettings(), "n1", stream)
     structlog.get_logger("holdfast.node").warning("leader_lost", leader="n2", reason="silence")
     engine = logging.getLogger("holdfast_coordinator.raft.transport")
     engine.info("peer_lost", extra={"peer": "n2", "reason": "silent peer"})
@@ -67,7 +67,7 @@ def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.Stri
 
 def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
     """Whoever collects logs gets one record, not thirty."""
-    configure(LogFile(), "n1", stream)
+    configure(LogSettings(), "n1", stream)
     try:
         raise RuntimeError("broken")
     except RuntimeError:
@@ -83,7 +83,7 @@ def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
 def test_nothing_below_the_level_is_written(
     stream: io.StringIO, level: Any, events: list[str]
 ) -> None:
-    configure(LogFile(level=level), "n1", stream)
+    configure(LogSettings(level=level), "n1", stream)
     for log in (
         structlog.get_logger("holdfast.node"),
         logging.getLogger("holdfast_coordinator.raft"),
@@ -96,7 +96,7 @@ def test_nothing_below_the_level_is_written(
 
 def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
     """Their warnings are not."""
-    configure(LogFile(level="debug"), "n1", stream)
+    configure(LogSettings(level="debug"), "n1", stream)
     logging.getLogger("somebody.else").info("hello")
     logging.getLogger("somebody.else").warning("careful")
     assert [line["event"] for line in lines(stream)] == ["careful"]
@@ -104,28 +104,28 @@ def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
 
 def test_auto_is_for_people_on_a_terminal_and_json_elsewhere(stream: io.StringIO) -> None:
     terminal = Terminal()
-    configure(LogFile(), "n1", terminal)
+    configure(LogSettings(), "n1", terminal)
     structlog.get_logger("holdfast.node").info("ready")
     assert "ready" in terminal.getvalue()
     assert "{" not in terminal.getvalue()
-    configure(LogFile(format="json"), "n1", terminal)
+    configure(LogSettings(format="json"), "n1", terminal)
     structlog.get_logger("holdfast.node").info("again")
     assert json.loads(terminal.getvalue().splitlines()[-1])["event"] == "again"
-    configure(LogFile(format="console"), "n1", stream)
+    configure(LogSettings(format="console"), "n1", stream)
     structlog.get_logger("holdfast.node").info("plain", reason="asked")
     assert "reason=asked" in stream.getvalue()
     assert "\x1b" not in stream.getvalue(), "no colours where there is no terminal"
 
 
 def test_the_environment_comes_before_the_file_and_is_checked(tmp_path: Path) -> None:
-    assert chosen_format({}, "console") == "console"
-    assert chosen_format({"HOLDFAST_LOG_FORMAT": "json"}, "console") == "json"
+    assert resolve_log_format({}, "console") == "console"
+    assert resolve_log_format({"HOLDFAST_LOG_FORMAT": "json"}, "console") == "json"
     file = tmp_path / "cluster.yml"
     text = (
         "cluster: c\ndata_dir: d\nnodes: [{name: n1, http: '127.0.0.1:1', raft: '127.0.0.1:2'}]\n"
     )
     file.write_text(text + "log: {format: console, level: warning}\n")
-    assert load(file, {}).log == LogFile(format="console", level="warning")
+    assert load(file, {}).log == LogSettings(format="console", level="warning")
     with pytest.raises(
         ConfigError, match="HOLDFAST_LOG_FORMAT is 'xml'; it may be auto, json or console"
     ):
@@ -216,4 +216,6 @@ async def test_a_node_that_has_just_started_says_that_it_catches_up() -> None:
     scene.log.elect("n2")
     scene.log.engines["n1"].leader_commit_index = 1_000
     assert (why_not_ready(scene.node) or "").startswith("catching up: ")
-    assert sentence(scene.node).startswith("follower of n2 in term 1, not ready: catching up")
+    assert format_status_line(scene.node).startswith(
+        "follower of n2 in term 1, not ready: catching up"
+    )

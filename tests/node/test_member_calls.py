@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast.table import Limits
-from holdfast.table.levels import HIGHEST, MEMBERS_CHANGE
+from holdfast.table.levels import HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
@@ -75,7 +75,7 @@ async def test_a_change_of_members_reaches_the_engine_as_it_was_asked() -> None:
     cluster = Cluster()
     await cluster.set_members()
     for name, node in cluster.nodes.items():
-        assert node.report().format_level == HIGHEST
+        assert node.report().format_level == HIGHEST_LEVEL
         await node.add_member("n3", ("there", 7), "http://there:1")
         await node.remove_member("n2")
         await node.replace_node("n1")
@@ -91,7 +91,7 @@ async def test_members_stay_as_they_are_while_an_older_version_may_run() -> None
     cluster = Cluster()
     node = cluster.nodes["n1"]
     await cluster.settle()
-    assert node.report().format_level < MEMBERS_CHANGE
+    assert node.report().format_level < MEMBERSHIP_CHANGES_LEVEL
     for change in (node.add_member("n3", ("there", 7), ""), node.remove_member("n2")):
         with pytest.raises(AdminRefused, match="every node of the cluster runs this version"):
             await change

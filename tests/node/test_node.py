@@ -30,7 +30,7 @@ from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
 from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
 from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS
-from holdfast_coordinator.node.types import AdminRefused, Moved, Unknown
+from holdfast_coordinator.node.types import AdminRefused, MovedMember, Unknown
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
@@ -572,12 +572,12 @@ async def test_a_node_goes_by_new_addresses_of_others_when_it_is_told_to(cluster
         epoch = 3
         refusal: AdminRefused | None = AdminRefused("conflict", "not this one")
 
-        def reread(self, connected: frozenset[str]) -> tuple[Moved, ...]:
+        def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
             assert connected == {"n2", "n3"}
             if self.refusal is not None:
                 raise self.refusal
             self.epoch += 1
-            return (Moved("n3", "http://there:1", "there:2", ("there", 2)),)
+            return (MovedMember("n3", "http://there:1", "there:2", ("there", 2)),)
 
     node, book = cluster.nodes["n1"], Book()
     with pytest.raises(AdminRefused, match="no configuration"):

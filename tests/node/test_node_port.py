@@ -44,7 +44,7 @@ class Call(Submission):
     def is_answered(self) -> bool:  # type: ignore[override]  # nobody sets it
         return bool(self.said)
 
-    def answer(self, outcome: Any) -> None:
+    def respond(self, outcome: Any) -> None:
         self.said.append(outcome)
 
 
@@ -149,11 +149,11 @@ async def test_those_for_which_there_is_no_room_are_refused_one_by_one(pair: Pai
     for call in (crowd := [Call(NAMELESS) for _ in range(IN_FLIGHT_INITIAL - 1)]):
         node.submit_all([call])
     assert not node.is_full
-    assert node.turn_away() is None
+    assert node.overload_retry_after_ms() is None
     last = [Call(NAMELESS), Call(NAMELESS), Call(CloseSession(SESSION))]
     node.submit_all(last)
     assert node.is_full
-    assert (node.turn_away() or 0) > 0
+    assert (node.overload_retry_after_ms() or 0) > 0
     assert [[getattr(said, "code", said) for said in call.said] for call in last] == [
         [],
         ["overloaded"],
@@ -195,7 +195,7 @@ async def test_a_barrier_says_why_it_did_not_pass(pair: Pair) -> None:
         waiting = asyncio.ensure_future(pair.two.barrier())
         await asyncio.sleep(0)
         (call,) = pair.two._submissions.admitted
-        call.answer(outcome)
+        call.respond(outcome)
         assert await waiting == (None if isinstance(outcome, Passed) else outcome)
         pair.two._submissions.admitted.clear()
 
@@ -226,7 +226,7 @@ async def test_housekeeping_that_has_died_is_noticed(
 ) -> None:
     """Its timer may be late after a pause, and no more than that."""
     loop, node = asyncio.get_running_loop(), pair.two
-    assert not node.keeps_house
+    assert not node.is_housekeeping_alive
     await node.start()
     due = loop.time()
     for late, is_kept in (
@@ -236,7 +236,7 @@ async def test_housekeeping_that_has_died_is_noticed(
     ):
         with monkeypatch.context() as later:
             later.setattr(loop, "time", lambda late=late: due + late)
-            assert node.keeps_house == is_kept
+            assert node.is_housekeeping_alive == is_kept
     await node.stop()
 
 

@@ -18,7 +18,7 @@ from holdfast_coordinator import descriptors, server
 from holdfast_coordinator.config import Address, HttpLimits, NodeConfig
 from holdfast_coordinator.raft import engine
 from holdfast_coordinator.raft.storage.disk import OsDisk
-from holdfast_coordinator.reachability import only_here
+from holdfast_coordinator.reachability import find_loopback_hostnames
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -69,12 +69,12 @@ def test_no_limit_that_is_not_taken_leaves_room_for_callers(
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
     taken = descriptors.raise_limit()
     assert most // 2 <= taken == now[0] <= most
-    room = descriptors.within(HttpLimits(), taken).connections_max
-    assert room == min(HttpLimits().connections_max, taken - descriptors.RESERVED)
+    room = descriptors.cap_connection_limits(HttpLimits(), taken).connections_max
+    assert room == min(HttpLimits().connections_max, taken - descriptors.RESERVED_DESCRIPTORS)
 
 
 def test_a_process_with_few_descriptors_takes_callers() -> None:
-    assert descriptors.within(HttpLimits(), 256).connections_max == 128
+    assert descriptors.cap_connection_limits(HttpLimits(), 256).connections_max == 128
 
 
 async def test_a_name_that_is_loopback_here_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,13 +86,15 @@ async def test_a_name_that_is_loopback_here_is_told(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     hidden, seen, local = (Address(host, 1) for host in ("n1.example", "both.example", "localhost"))
-    assert await only_here(NodeConfig("n1", hidden, seen, Path())) == [hidden]
-    assert await only_here(NodeConfig("n1", local, hidden, Path())) == [hidden]
+    assert await find_loopback_hostnames(NodeConfig("n1", hidden, seen, Path())) == [hidden]
+    assert await find_loopback_hostnames(NodeConfig("n1", local, hidden, Path())) == [hidden]
 
 
 def test_no_limit_at_all_is_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
-    assert descriptors.within(HttpLimits(), descriptors.raise_limit()) == HttpLimits()
+    assert (
+        descriptors.cap_connection_limits(HttpLimits(), descriptors.raise_limit()) == HttpLimits()
+    )
 
 
 @pytest.mark.parametrize("knows_it", [True, False])

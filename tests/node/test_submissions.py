@@ -39,7 +39,7 @@ async def test_each_gets_its_number_when_a_leader_is_known() -> None:
     _, gone, answered, last = books.admit(*[Barrier()] * 4)
     assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (4, 0, None)
     gone.abandoned = True
-    answered.answer(Passed())
+    answered.respond(Passed())
     books.assign_sequences()
     assert list(books.outstanding) == [1, 2]
     assert (last.sequence, books.last_sequence) == (2, 2)

@@ -5,5 +5,5 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-for folder in (".", "snapshot", "transport"):
+for folder in (".", "core", "membership", "snapshot", "transport"):
     sys.path.insert(0, str(Path(__file__).parent / folder))

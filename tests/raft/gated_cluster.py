@@ -9,7 +9,7 @@ from raft_schedules import through_the_codec
 from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerBook
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerRegistry
 from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
@@ -31,8 +31,8 @@ class Place:
 
     def open_book(
         self, node: str, *, bootstrap: bool, members: tuple[str, ...] = NAMES
-    ) -> PeerBook:
-        return PeerBook.open(
+    ) -> PeerRegistry:
+        return PeerRegistry.open(
             self.disk.directory(WHERE),
             node=node,
             directory=self.id,
@@ -46,7 +46,7 @@ class Gated(Cluster):
 
     def __init__(self, names: tuple[str, ...] = NAMES, seed: int = 0) -> None:
         self.places = {name: Place(place) for place, name in enumerate(names, 1)}
-        self.books: dict[str, PeerBook] = {}
+        self.books: dict[str, PeerRegistry] = {}
         self.hosts: dict[str, RecordingHost] = {}
         self.random = random.Random(seed)  # noqa: S311 - a seeded run
         self.bootstrap = True
@@ -75,11 +75,11 @@ class Gated(Cluster):
         if not {one, other} <= self.nodes.keys() or frozenset((one, other)) in self._cut:
             return
         books = self.books[one], self.books[other]
-        told = books[0].introduce(), books[1].introduce()
-        verdicts = books[0].judge(other, told[1]), books[1].judge(one, told[0])
+        told = books[0].build_introduction(), books[1].build_introduction()
+        verdicts = books[0].check_peer(other, told[1]), books[1].check_peer(one, told[0])
         if {verdict.code for verdict in verdicts} == {ACCEPTED}:
-            books[0].met(other, told[1], verdicts[1])
-            books[1].met(one, told[0], verdicts[0])
+            books[0].on_peer_accepted(other, told[1], verdicts[1])
+            books[1].on_peer_accepted(one, told[0], verdicts[0])
             super()._connect(one, other)
 
     def knock(self) -> None:

@@ -11,8 +11,14 @@ from recording_host import RecordingHost
 from stock_pysyncobj import StockNode
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import ENTRY_OWN, Append, Message, decode, encode
-from holdfast_coordinator.raft.membership.peers import PeerBook
+from holdfast_coordinator.raft.core.messages import (
+    ENTRY_APPLICATION,
+    Append,
+    Message,
+    decode,
+    encode,
+)
+from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
@@ -29,7 +35,7 @@ def kernel(
     journal: MemoryJournal | None = None,
     host: RecordingHost | None = None,
     seed: int = 0,
-    book: PeerBook | None = None,
+    book: PeerRegistry | None = None,
     **config: Any,
 ) -> Kernel:
     """A kernel on a journal in memory; `peers` are connected."""
@@ -57,14 +63,15 @@ def stock(name: str, peers: Sequence[str], *, clock: Callable[[], float], **more
 def say(node: Kernel) -> list[tuple[str, Message]]:
     """Release what a kernel has to say."""
     said: list[tuple[str, Message]] = []
-    node.release(lambda peer, messages: said.extend((peer, each) for each in messages))
+    node.sync_and_send(lambda peer, messages: said.extend((peer, each) for each in messages))
     return said
 
 
 def own(first: int, last: int, term: int = 1) -> tuple[tuple[int, bytes], ...]:
     """Entries of ours, as they stand in an `Append`."""
     return tuple(
-        (term, ENTRY_OWN + b"%d in term %d" % (index, term)) for index in range(first, last + 1)
+        (term, ENTRY_APPLICATION + b"%d in term %d" % (index, term))
+        for index in range(first, last + 1)
     )
 
 

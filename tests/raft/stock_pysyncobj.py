@@ -127,7 +127,7 @@ class StockNode:
         self._enter()
         self.raft.doTick(0)
 
-    def release(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
+    def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
         sent, self.wire.sent = self.wire.sent, []
         for peer, message in sent:
             deliver(peer, [message])

@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 
 class NoisyHost(RecordingHost):
@@ -186,7 +186,7 @@ async def test_the_buffer_may_be_full_to_the_last_byte(
 ) -> None:
     one = three.engines["n1"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
-    monkeypatch.setattr(Network, "unsent_bytes", lambda *_: SEND_BUFFER_HIGH_BYTES - 10)
+    monkeypatch.setattr(PeerNetwork, "unsent_bytes", lambda *_: SEND_BUFFER_HIGH_BYTES - 10)
     assert [one.send("n2", bytes(size)) for size in (11, 10)] == [False, True]
 
 

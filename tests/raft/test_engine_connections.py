@@ -14,14 +14,18 @@ from test_transport import Ears
 
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft.core import pysyncobj_adapter
-from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, Introduction, Verdict
+from holdfast_coordinator.raft.membership.peers import (
+    NEW_DIRECTORY,
+    HandshakeIdentity,
+    HandshakeVerdict,
+)
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import (
     REDIAL_SECONDS,
     REFUSED_REDIAL_SECONDS,
-    Network,
-    OpenGate,
+    AcceptAllPeers,
+    PeerNetwork,
 )
 
 
@@ -35,7 +39,7 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
             await asyncio.sleep(0)
     before = three.engines[slow].last_index
     assert engine._resources.network is not None
-    engine._resources.network.receiver.on_full(slow)
+    engine._resources.network.receiver.on_send_buffer_full(slow)
     for number in range(5):
         three.hosts[leader].queue.append(b"%d" % number)
         engine.wake()
@@ -43,7 +47,7 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
             lambda count=number + 1: len(three.hosts[quick].applied) == count
         )  # type: ignore[misc]
     assert three.engines[slow].last_index == before
-    engine._resources.network.receiver.on_room(slow)
+    engine._resources.network.receiver.on_send_buffer_drained(slow)
     await three.hosts[slow].until(lambda: len(three.hosts[slow].applied) == 5)
 
 
@@ -59,11 +63,11 @@ class Pauses(random.Random):
         return 0.0
 
 
-class Closed(OpenGate):
+class Closed(AcceptAllPeers):
     """Lets nobody in."""
 
-    def judge(self, peer: str, theirs: Introduction) -> Verdict:
-        return Verdict(NEW_DIRECTORY)
+    def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
+        return HandshakeVerdict(NEW_DIRECTORY)
 
 
 async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() -> None:
@@ -72,11 +76,11 @@ async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() 
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
     pauses = Pauses()
 
-    def network(node: str, gate: OpenGate) -> Network:
+    def network(node: str, gate: AcceptAllPeers) -> PeerNetwork:
         config = TransportConfig("c", node, b"secret", members, entry_bytes_max=1000)
-        return Network(config, Ears(), rng=pauses, new_nonce=os.urandom, gate=gate)
+        return PeerNetwork(config, Ears(), rng=pauses, new_nonce=os.urandom, gate=gate)
 
-    one, two = network("n1", OpenGate()), network("n2", Closed())
+    one, two = network("n1", AcceptAllPeers()), network("n2", Closed())
     await one.start()
     async with asyncio.timeout(50):
         while len(pauses.drawn) < 3:  # noqa: ASYNC110 - the system refuses when it does

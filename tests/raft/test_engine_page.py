@@ -144,7 +144,7 @@ def test_d27_a_leader_never_goes_beyond_the_end_of_its_log() -> None:
     node.receive(follower, Ack(node.term, 500, False, True, node._replica.stamp))
     node.tick()
     sent: list[Append] = []
-    node.release(
+    node.sync_and_send(
         lambda peer, said: sent.extend(
             each for each in said if peer == follower and isinstance(each, Append)
         )

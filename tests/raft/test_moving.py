@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,8 +34,8 @@ class Ears:
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None: ...
     def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None: ...
-    def on_full(self, peer: str) -> None: ...
-    def on_room(self, peer: str) -> None: ...
+    def on_send_buffer_full(self, peer: str) -> None: ...
+    def on_send_buffer_drained(self, peer: str) -> None: ...
 
     async def until(self, condition: Callable[[set[str]], bool]) -> None:
         async with asyncio.timeout(30):
@@ -44,12 +44,12 @@ class Ears:
                 await self.news.wait()
 
 
-def network(node: str, ports: Sequence[int], secret: bytes = b"secret") -> tuple[Network, Ears]:
+def network(node: str, ports: Sequence[int], secret: bytes = b"secret") -> tuple[PeerNetwork, Ears]:
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
     config = TransportConfig("c", node, secret, members, entry_bytes_max=1000)
     ears = Ears()
     rng = random.Random(0)  # noqa: S311 - a seeded run
-    return Network(config, ears, rng=rng, new_nonce=os.urandom), ears
+    return PeerNetwork(config, ears, rng=rng, new_nonce=os.urandom), ears
 
 
 async def test_a_peer_is_dialed_where_it_is_now() -> None:

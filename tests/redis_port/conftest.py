@@ -12,11 +12,11 @@ import aiohttp
 import pytest
 
 from holdfast.table import Barrier, Entry, Limits, Machine, Operation, Origin, Outcome
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.http import Metrics
-from holdfast_coordinator.http.server.rate_limits import Rates
+from holdfast_coordinator.http.server.rate_limits import RateLimiter
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
-from holdfast_coordinator.node.applied_table import HalfApplied
+from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.handshake import ClientHandshake
 from holdfast_coordinator.redis.requests import RequestContext
@@ -27,7 +27,7 @@ from servers.leader import leader_of
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
-    from holdfast_coordinator.access import Access
+    from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.node.types import Submission
     from holdfast_coordinator.redis.protocol import Response
 
@@ -42,20 +42,20 @@ class OneNode:
         self.submitted: list[Operation] = []
         self._sequence = 0
         self._told: list[Callable[[], None]] = []
-        self.is_whole = True
+        self.is_table_readable = True
         """False: the table cannot be read, as in the middle of an entry."""
         self.apply(Barrier())
 
     @property
     def machine(self) -> Machine:
-        if not self.is_whole:
-            raise HalfApplied
+        if not self.is_table_readable:
+            raise HalfAppliedError
         return self._machine
 
     def apply(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
         self._sequence += 1
         origin = Origin("n1", 1, self._sequence)
-        entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST)
+        entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST_LEVEL)
         outcomes = dict(self.machine.apply(entry))
         for told in self._told:
             told()
@@ -69,8 +69,8 @@ class OneNode:
         for _ in range(ms // 500):
             self.apply(Barrier(), 500)
 
-    async def whole(self) -> Machine:
-        while not self.is_whole:  # noqa: ASYNC110 - a test changes it
+    async def readable_table(self) -> Machine:
+        while not self.is_table_readable:  # noqa: ASYNC110 - a test changes it
             await asyncio.sleep(0)
         return self.machine
 
@@ -83,7 +83,7 @@ class OneNode:
                 self.apply(self.before.pop(0))
             if not isinstance(submission.operation, Barrier):
                 self.submitted.append(submission.operation)
-            submission.answer(self.apply(submission.operation))
+            submission.respond(self.apply(submission.operation))
 
 
 class Speaker:
@@ -117,10 +117,10 @@ async def connect(node: OneNode) -> AsyncIterator[Callable[..., Speaker]]:
     numbers = itertools.count(1)
     metrics, notifier = Metrics(), ReleaseNotifier(cast("Any", node))
     requests = RequestContext(
-        cast("Any", node), metrics, Rates((), metrics.now), lambda: f"{next(numbers):032}"
+        cast("Any", node), metrics, RateLimiter((), metrics.now), lambda: f"{next(numbers):032}"
     )
 
-    def connect(access: Access | None = None) -> Speaker:
+    def connect(access: IdentityRegistry | None = None) -> Speaker:
         number = next(numbers)
         handshake = ClientHandshake(access, None, "127.0.0.1", number, 3)
         return Speaker(

@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast.table import Acquire, ForceRelease, Granted, OpenSession, Release
-from holdfast_coordinator.access import AccessFile, GrantFile, IdentityFile, checked
+from holdfast_coordinator.access import (
+    AccessSettings,
+    IdentitySettings,
+    PermissionSettings,
+    parse_access,
+)
 from holdfast_coordinator.redis.lease_renewal import renew_persistent_locks
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, ErrorReply, StatusReply, encode_reply
 from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
@@ -194,12 +199,12 @@ async def test_a_transaction_acts_as_one_or_not_at_all(
 
 
 async def test_who_may_do_what_is_asked_as_everywhere(connect: Callable[..., Speaker]) -> None:
-    may = [GrantFile(["acquire"], ["mine/"]), GrantFile(["read"], ["seen/"])]
+    may = [PermissionSettings(["acquire"], ["mine/"]), PermissionSettings(["read"], ["seen/"])]
 
     token = "a token of the test"  # noqa: S105
     digest = hashlib.sha256(token.encode()).hexdigest()
-    access = checked(
-        AccessFile([IdentityFile("payments", [digest], [], may)]), by_certificate=False
+    access = parse_access(
+        AccessSettings([IdentitySettings("payments", [digest], [], may)]), by_certificate=False
     )
     say = connect(access)
     assert said(await say("GET", "mine/k")).startswith("NOAUTH")

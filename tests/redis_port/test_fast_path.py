@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from holdfast.table.operations import Acquire, CloseSession
-from holdfast_coordinator.access import EVERYBODY
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
 from holdfast_coordinator.redis import commands, fast_path
 from holdfast_coordinator.redis.protocol import OK
 from holdfast_coordinator.redis.view import SESSION_PREFIX, Caller, CommandError, KeyspaceView
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
     from redis_port.conftest import OneNode, Speaker
 
-CALLER = Caller(EVERYBODY, "a client", may_all=True)
+CALLER = Caller(UNRESTRICTED_IDENTITY, "a client", can_access_all_keys=True)
 
 NAMES = (
     *(b"free", b"mine", b"two", b"a", b"binary", b"empty", b"long", b"holdfast", b"waited", b""),

@@ -105,14 +105,14 @@ class Port:
             )
 
         stream, socket = RedisStream(begin, self.requests.batcher), Socket()
-        stream.left = lambda: None
+        stream.release_slot = lambda: None
         stream.connection_made(cast("Any", socket))
         return stream, socket
 
     @property
     def locks(self) -> dict[str, str | None]:
-        standing = self.node.machine.state.standing
-        return {key: hold.context for key, hold in standing.items() if isinstance(hold, Hold)}
+        occupants = self.node.machine.state.occupants
+        return {key: hold.context for key, hold in occupants.items() if isinstance(hold, Hold)}
 
 
 def packed(*words: str | int) -> bytes:
@@ -182,10 +182,10 @@ async def test_both_ways_answer_the_same(seed: int) -> None:
 async def test_a_table_that_cannot_be_read_now_is_read_a_moment_later(port: Port) -> None:
     """Time 0: a long entry is half applied. Time 1: a lock is asked for. Time 2: the entry is applied."""
     stream, socket = port.connect()
-    port.node.is_whole = False
+    port.node.is_table_readable = False
     stream.data_received(SET)
     assert socket.answer == b""
-    port.node.is_whole = True
+    port.node.is_table_readable = True
     for _ in range(3):
         await asyncio.sleep(0)
     assert socket.answer == b"+OK\r\n"
@@ -279,7 +279,7 @@ async def test_an_unknown_outcome_is_told_and_nothing_is_done_again(port: Port) 
     stream, socket = port.connect()
     port.node.is_slow = True
     stream.data_received(SET)
-    port.node.waiting.pop().answer(Unknown("this node is stopping"))
+    port.node.waiting.pop().respond(Unknown("this node is stopping"))
     assert socket.answer.startswith(b"-ERR the outcome is unknown, it may have taken effect")
     assert port.node.waiting == []
     stream.data_received(FREE)

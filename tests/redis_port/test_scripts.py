@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast.table import Acquire, CloseSession, OpenSession, SetLease
-from holdfast_coordinator.access import EVERYBODY
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
 from holdfast_coordinator.redis.protocol import ErrorReply, StatusReply
 from holdfast_coordinator.redis.scripts import (
     RELEASE_SCRIPTS,
@@ -137,7 +137,7 @@ async def test_the_usual_release_does_what_its_script_says(
     assert kept.is_release
 
     def done(run: Callable[[KeyspaceView], Reply]) -> object:
-        view = KeyspaceView(node.machine, Caller(EVERYBODY, "somebody"), lambda: "new")
+        view = KeyspaceView(node.machine, Caller(UNRESTRICTED_IDENTITY, "somebody"), lambda: "new")
         try:
             return run(view), view.build_operation(), view.has_read
         except CommandError as error:

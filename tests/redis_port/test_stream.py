@@ -78,7 +78,7 @@ class Connected:
             return cast("CommandDispatcher", self.client)
 
         self.stream = RedisStream(begin, cast("Any", None))
-        self.stream.left = lambda: None
+        self.stream.release_slot = lambda: None
         self.stream.connection_made(cast("Any", self.transport))
 
     @property

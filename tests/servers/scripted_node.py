@@ -7,7 +7,7 @@ from typing import Any
 from holdfast.table import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.report import CertificateReport, Vitals
+from holdfast_coordinator.node.report import CertificateReport, ProcessHealth
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
@@ -41,9 +41,9 @@ def metrics_of_a_node() -> Metrics:
         session_ref_key=b"test",
     )
     certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
-    node.vitals = lambda: Vitals(certificates=(certificate,), disk_free_bytes=1)
+    node.vitals = lambda: ProcessHealth(certificates=(certificate,), disk_free_bytes=1)
     metrics = Metrics()
-    metrics.watch(node)
+    metrics.register_node(node)
     metrics.observe_request("/v1/locks", "GET", 200, 0.1)
     metrics.observe_acquire("granted", 0.1)
     metrics.count_rejected("limit_reached", "waiters_max")

@@ -21,7 +21,7 @@ from reference.drawing import TIGHT, WIDE, Aimed, sends, walk_operation
 from reference.pair import Pair, Sends
 
 from holdfast.table import Limits, Operation
-from holdfast.table.levels import ATTEMPTS, HIGHEST
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
@@ -31,7 +31,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @initialize(
         limits=st.sampled_from((WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)),
-        level=st.sampled_from((HIGHEST, HIGHEST, HIGHEST, 1)),
+        level=st.sampled_from((HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL, 1)),
     )
     def begin(self, limits: Limits, level: int) -> None:
         self.pair = Pair(limits, level)
@@ -133,7 +133,7 @@ def test_attempts_and_failed_holds_stay_in_step_with_the_model() -> None:
     met: Counter[str] = Counter()
     for seed in range(90):
         limits = (WIDE, FEW_RECORDS, FEW_BYTES)[seed % 3]
-        met += walk(seed, limits, attempt_walk_operation, ATTEMPTS)
+        met += walk(seed, limits, attempt_walk_operation, ATTEMPTS_LEVEL)
     assert cases_of(MET_AT_LEVEL_5) - set(met) == set()
 
 

@@ -22,7 +22,7 @@ from holdfast.table import (
     decode_operation,
     encode_operation,
 )
-from holdfast.table.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST
+from holdfast.table.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST_LEVEL
 from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 
 ALICE, BOB = "a" * 32, "b" * 32
@@ -31,7 +31,7 @@ MANY = 3 * REPORTED_HOLDERS_MAX
 
 
 class Table:
-    def __init__(self, level: int = HIGHEST) -> None:
+    def __init__(self, level: int = HIGHEST_LEVEL) -> None:
         self.machine, self.level, self.sequence = Machine(Limits()), level, 0
         self.ask(OpenSession(ALICE, 60_000), OpenSession(BOB, 60_000))
 

@@ -34,8 +34,13 @@ from holdfast.table import (
     encode_entry,
     encode_operation,
 )
-from holdfast.table.codec import Encoded, _decode_operations_separately, encode_batch, readable
-from holdfast.table.levels import HIGHEST
+from holdfast.table.codec import (
+    EncodedOperation,
+    _decode_operations_separately,
+    encode_batch,
+    sanitize_operation,
+)
+from holdfast.table.levels import HIGHEST_LEVEL
 
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)
@@ -100,7 +105,7 @@ def test_an_operation_survives_forwarding(operation: object) -> None:
     """What a node encoded is what the leader copies and every node reads."""
     encoded = encode_operation(operation)  # type: ignore[arg-type]
     assert decode_operation(encoded) == operation
-    assert decode_operation(readable(encoded)) == operation
+    assert decode_operation(sanitize_operation(encoded)) == operation
 
 
 @given(entries)
@@ -135,7 +140,7 @@ def test_values_that_are_no_operation_are_malformed(raw: object) -> None:
 
 def _readable_by_all(packed: bytes) -> None:
     """What the leader makes of these bytes leaves the entry whole, and is what it reads itself."""
-    encoded = readable(Encoded(packed))
+    encoded = sanitize_operation(EncodedOperation(packed))
     entry = decode_entry(encode_batch(1, 1, 0, [("n", 1, 1, encoded)], 0))
     assert entry.operations == ((Origin("n", 1, 1), decode_operation(packed)),)
 
@@ -235,7 +240,7 @@ def test_entries_of_an_older_version_stay_readable() -> None:
         [1, 7, 250, [], None],
         [1, 7, 250, [], 0, 0],
         [1, 7, 250, [], 2**63],
-        [HIGHEST + 1, 7, 250, [], 0],
+        [HIGHEST_LEVEL + 1, 7, 250, [], 0],
         [1, 7, 250],
     ],
 )

@@ -29,8 +29,8 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.event_log import GENESIS, compute_block_hash, decode_block
-from holdfast.table.limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
+from holdfast.table.event_log import GENESIS_HASH, compute_block_hash, decode_block
+from holdfast.table.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 
 KEYS = ("a", "b", "key-with-a-longer-name", "é")
 
@@ -49,11 +49,11 @@ def kept(event_log: EventLog) -> list[Record]:
 def test_revisions_have_no_gaps_and_reads_go_on_where_the_last_ended() -> None:
     """Read in pages of any size, across full blocks and the open one: each record once, numbered one by one."""
     event_log = EventLog(10, 1_000_000)
-    written(event_log, 3 * TRAIL_BLOCK_RECORDS + 17)
+    written(event_log, 3 * EVENT_BLOCK_RECORDS + 17)
     whole = event_log.read(0, 10_000)
     assert [record.revision for record in whole] == list(range(1, event_log.last_revision + 1))
     assert [record.token for record in whole] == [record.revision for record in whole]
-    for page in (1, 7, TRAIL_BLOCK_RECORDS, 300):
+    for page in (1, 7, EVENT_BLOCK_RECORDS, 300):
         after, paged = 0, []
         while part := event_log.read(after, page):
             assert len(part) <= page
@@ -67,16 +67,20 @@ def test_revisions_have_no_gaps_and_reads_go_on_where_the_last_ended() -> None:
 def test_nothing_was_written_and_everything_of_it_can_be_read() -> None:
     """An empty event log: the next revision is 1, and whoever follows it from the beginning misses nothing."""
     event_log = EventLog(1, 1)
-    assert (event_log.last_revision, event_log.first_revision, event_log.head) == (0, 1, GENESIS)
+    assert (event_log.last_revision, event_log.first_revision, event_log.head) == (
+        0,
+        1,
+        GENESIS_HASH,
+    )
     assert event_log.read(0, 10) == []
-    assert list(event_log.of_key("a", 0)) == []
+    assert list(event_log.events_of_key("a", 0)) == []
 
 
 @pytest.mark.parametrize("bounds", [(2, 1_000_000), (100, 12_000), (1, 1)])
 def test_what_was_dropped_is_no_longer_kept_and_nothing_else(bounds: tuple[int, int]) -> None:
     """`NoLongerKept` exactly when a record that follows has been dropped; the bounds hold after every single record."""
     event_log = EventLog(*bounds)
-    for _ in range(5 * TRAIL_BLOCK_RECORDS):
+    for _ in range(5 * EVENT_BLOCK_RECORDS):
         written(event_log, 1)
         assert len(event_log.blocks) <= bounds[0]
         assert event_log.size <= bounds[1]
@@ -95,10 +99,10 @@ def test_what_was_dropped_is_no_longer_kept_and_nothing_else(bounds: tuple[int, 
 def test_a_block_is_full_by_its_keys_too() -> None:
     """Records of many keys fill a block before there are many of them."""
     event_log = EventLog(10, 10_000_000)
-    written(event_log, TRAIL_BLOCK_KEYS // 64 - 1, keys=64)
+    written(event_log, EVENT_BLOCK_KEYS // 64 - 1, keys=64)
     assert event_log.blocks == []
     written(event_log, 1, keys=64)
-    assert [block.length for block in event_log.blocks] == [TRAIL_BLOCK_KEYS // 64]
+    assert [block.length for block in event_log.blocks] == [EVENT_BLOCK_KEYS // 64]
 
 
 def verify(before: bytes, blocks: list[Block]) -> bool:
@@ -116,14 +120,14 @@ def verify(before: bytes, blocks: list[Block]) -> bool:
 def test_the_chain_verifies_from_any_kept_block() -> None:
     """With the hash that the oldest kept block follows, or that of any block, the rest of the copy is checked."""
     event_log = EventLog(5, 1_000_000)
-    written(event_log, 8 * TRAIL_BLOCK_RECORDS)
-    assert event_log.before != GENESIS
+    written(event_log, 8 * EVENT_BLOCK_RECORDS)
+    assert event_log.before != GENESIS_HASH
     assert verify(event_log.before, event_log.blocks)
     for place in range(1, len(event_log.blocks)):
         assert verify(event_log.blocks[place - 1].hash, event_log.blocks[place:])
     whole = EventLog(100, 10_000_000)
-    written(whole, 8 * TRAIL_BLOCK_RECORDS)
-    assert verify(GENESIS, whole.blocks)
+    written(whole, 8 * EVENT_BLOCK_RECORDS)
+    assert verify(GENESIS_HASH, whole.blocks)
     assert whole.blocks[-5:] == event_log.blocks
     assert whole.head == event_log.head
 
@@ -132,7 +136,7 @@ def test_the_chain_verifies_from_any_kept_block() -> None:
 def test_tampering_is_noticed(data: st.DataObject) -> None:
     """A byte changed, a block left out, put in twice or renumbered: the copy does not verify."""
     event_log = EventLog(5, 1_000_000)
-    written(event_log, 4 * TRAIL_BLOCK_RECORDS)
+    written(event_log, 4 * EVENT_BLOCK_RECORDS)
     blocks = list(event_log.blocks)
     place = data.draw(st.integers(0, len(blocks) - 2))
     block = blocks[place]
@@ -169,9 +173,9 @@ def test_tampering_is_noticed(data: st.DataObject) -> None:
 
 
 def test_the_records_of_a_key_are_those_a_scan_finds() -> None:
-    """`of_key` passes over blocks by their bytes; it must find what reading everything finds, and no key by a part of it."""
+    """`events_of_key` passes over blocks by their bytes; it must find what reading everything finds, and no key by a part of it."""
     event_log = EventLog(3, 1_000_000)
-    written(event_log, 5 * TRAIL_BLOCK_RECORDS + 100, keys=2)
+    written(event_log, 5 * EVENT_BLOCK_RECORDS + 100, keys=2)
     event_log.append(("granted", 1, 0, 9_999, ("only once",)), 1)
     records = kept(event_log)
     for key in (*KEYS, "only once", "key", "name", "", "absent"):
@@ -183,8 +187,8 @@ def test_the_records_of_a_key_are_those_a_scan_finds() -> None:
             10_000,
         ):
             wanted = [each for each in records if key in each.keys and each.revision > after]
-            assert list(event_log.of_key(key, after)) == wanted
-    assert len(list(event_log.of_key("only once", 0))) == 1
+            assert list(event_log.events_of_key(key, after)) == wanted
+    assert len(list(event_log.events_of_key("only once", 0))) == 1
 
 
 def busy(seed: int, machine: Machine) -> None:

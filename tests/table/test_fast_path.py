@@ -19,7 +19,7 @@ import pytest
 
 from holdfast import wire
 from holdfast.table import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     Cancel,
@@ -42,7 +42,7 @@ from holdfast.table import (
     fast_path,
     table,
 )
-from holdfast.table.levels import ATTEMPTS, HIGHEST
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.records import Session
 
@@ -88,7 +88,7 @@ class Both:
         self.random = random.Random(seed)  # noqa: S311 - a seeded walk
         limits = LIMITS[seed % len(LIMITS)]
         self.short, self.long = Machine(limits), Machine(limits)
-        self.level = HIGHEST if seed % 4 else ATTEMPTS - 1
+        self.level = HIGHEST_LEVEL if seed % 4 else ATTEMPTS_LEVEL - 1
         if seed % 7 == 0:
             for each in (self.short, self.long):
                 each.state.last_token = INCARNATION_TOKENS_MAX - 10
@@ -182,7 +182,12 @@ class Both:
             "settled": (-1, request_id, request_id + 1, wire.INTEGER_MAX + 1),
             "owner": ("o1", "o\n"),
             "context": ODD_CONTEXTS,
-            "terms": (Terms(require_clean=True), Terms("shared"), Terms("shared", 2), PLAIN),
+            "terms": (
+                Terms(require_clean=True),
+                Terms("shared"),
+                Terms("shared", 2),
+                DEFAULT_TERMS,
+            ),
         }
         return self.perhaps_odd(fields, odd)
 
@@ -288,7 +293,7 @@ def test_a_new_operation_field_takes_the_general_path(kind: type) -> None:
 def test_a_new_lock_option_takes_the_general_path(attempt: Attempt | None) -> None:
     extended = msgspec.defstruct("Terms", [("priority", int, 0)], bases=(Terms,))
     state = Machine().state
-    state.level = HIGHEST
+    state.level = HIGHEST_LEVEL
     terms = extended(attempt=attempt, priority=1)
     batch = [(Origin("n1", 1, 1), Acquire(("a",), "s", 5_000, terms=terms))]
     with patch.object(fast_path, "Terms", extended):
@@ -303,4 +308,4 @@ def test_a_client_may_give_up_its_very_first_wait() -> None:
     assert both.short.counts().waiters == 1
     both.tell(Acquire(("b",), "s1", request_id=1, settled=0))
     assert both.short.counts().waiters == 0
-    assert "b" in both.short.state.standing
+    assert "b" in both.short.state.occupants

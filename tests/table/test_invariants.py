@@ -15,16 +15,16 @@ from holdfast.table import (
     InvariantViolation,
     Limits,
     Machine,
-    Note,
     OpenSession,
     Operation,
     Origin,
     Quota,
     Refused,
+    StoredCheckpoint,
     Terms,
     check_invariants,
 )
-from holdfast.table.records import Closure, Hold, Phase
+from holdfast.table.records import Closure, Hold, SharedPhase
 from holdfast.table.state import State
 from holdfast.table.swept_heap import SweptHeap
 
@@ -57,9 +57,9 @@ def sound() -> Machine:
     return machine
 
 
-def phase(state: State) -> Phase:
-    stands = state.standing["p"]
-    assert isinstance(stands, Phase)
+def phase(state: State) -> SharedPhase:
+    stands = state.occupants["p"]
+    assert isinstance(stands, SharedPhase)
     return stands
 
 
@@ -68,11 +68,11 @@ def moved(state: State) -> None:
 
 
 def two_on_a_key(state: State) -> None:
-    state.standing["k"] = state.holds[2]
+    state.occupants["k"] = state.holds[2]
 
 
 def empty_phase(state: State) -> None:
-    state.standing["q"] = Phase(1, None)
+    state.occupants["q"] = SharedPhase(1, None)
 
 
 def too_many_permits(state: State) -> None:
@@ -95,11 +95,11 @@ def exclusive_in_a_phase(state: State) -> None:
 
 
 def ghost_hold(state: State) -> None:
-    state.standing["x"] = Hold(9, "a", ("x",), None, Terms(), None, 0)
+    state.occupants["x"] = Hold(9, "a", ("x",), None, Terms(), None, 0)
 
 
 def ghost_closure(state: State) -> None:
-    state.standing["x"] = Closure("x", "delay", 1, "expired", 500)
+    state.occupants["x"] = Closure("x", "delay", 1, "expired", 500)
 
 
 def timeless_delay(state: State) -> None:
@@ -139,11 +139,11 @@ def waits_for_doubt(state: State) -> None:
 
 
 def note_of_the_future(state: State) -> None:
-    state.checkpoints["m"] = Note(99, "note")
+    state.checkpoints["m"] = StoredCheckpoint(99, "note")
 
 
 def uncounted_note(state: State) -> None:
-    state.checkpoints["l"] = Note(1, "more")
+    state.checkpoints["l"] = StoredCheckpoint(1, "more")
 
 
 def stranded(state: State) -> None:

@@ -16,8 +16,8 @@ from holdfast.table import (
     OpenSession,
     Terms,
 )
-from holdfast.table.limits import TRAIL_BLOCK_RECORDS
-from holdfast.table.swept_heap import AT_A_TIME, SweptHeap
+from holdfast.table.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, SweptHeap
 from holdfast.table.validation import (
     check_acquire,
     check_cancel,
@@ -113,33 +113,33 @@ def test_other_operations_may_go_to_the_limits_too() -> None:
 def test_a_heap_gives_the_smallest_of_both_parts() -> None:
     """Of the one that was set aside, and of what was pushed since."""
     heap: SweptHeap[tuple[int]] = SweptHeap()
-    for number in range(0, 4 * AT_A_TIME, 2):
+    for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
         heap.push((number,))
-    heap.sweep(list, AT_A_TIME - 1)
-    for number in range(1, 4 * AT_A_TIME, 2):
+    heap.sweep(list, SWEEP_BATCH_SIZE - 1)
+    for number in range(1, 4 * SWEEP_BATCH_SIZE, 2):
         heap.push((number,))
-    assert len(heap) == 4 * AT_A_TIME
+    assert len(heap) == 4 * SWEEP_BATCH_SIZE
     found = []
     while (first := heap.first()) is not None:
         assert heap.pop() == first
         found.append(first[0])
-    assert found == list(range(4 * AT_A_TIME))
+    assert found == list(range(4 * SWEEP_BATCH_SIZE))
 
 
 def test_records_of_a_key_are_found_in_as_many_blocks_as_are_asked_for() -> None:
     """Blocks without the key do not count, and a key may be a part of another one."""
     event_log = EventLog(100, 2**20)
     for block in range(4):
-        for number in range(TRAIL_BLOCK_RECORDS):
+        for number in range(EVENT_BLOCK_RECORDS):
             key = "k" if number == 1 and block != 1 else "kk"
             event_log.append(("granted", 0, 0, 1, (key,)), 1)
     event_log.append(("granted", 0, 0, 1, ("k",)), 1)
-    size = TRAIL_BLOCK_RECORDS
+    size = EVENT_BLOCK_RECORDS
     assert len(event_log.blocks) == 4
     revisions = [2, 2 * size + 2, 3 * size + 2, 4 * size + 1]
-    assert [each.revision for each in event_log.of_key("k", 0)] == revisions
-    assert [each.revision for each in event_log.of_key("k", 2)] == revisions[1:]
-    assert [each.revision for each in event_log.of_key("k", 4 * size + 1)] == []
+    assert [each.revision for each in event_log.events_of_key("k", 0)] == revisions
+    assert [each.revision for each in event_log.events_of_key("k", 2)] == revisions[1:]
+    assert [each.revision for each in event_log.events_of_key("k", 4 * size + 1)] == []
 
     def some(after: int, blocks: int) -> tuple[list[int], int]:
         found, up_to = event_log.search_key_events("k", after, blocks)
@@ -156,13 +156,13 @@ def test_records_of_a_key_are_found_in_as_many_blocks_as_are_asked_for() -> None
 def test_the_last_record_of_a_block_is_found_from_the_one_before_it() -> None:
     """By whoever reads on, and by whoever looks for a key."""
     event_log = EventLog(100, 2**20)
-    for number in range(1, 2 * TRAIL_BLOCK_RECORDS + 1):
-        key = "k" if number == TRAIL_BLOCK_RECORDS else "x"
+    for number in range(1, 2 * EVENT_BLOCK_RECORDS + 1):
+        key = "k" if number == EVENT_BLOCK_RECORDS else "x"
         event_log.append(("granted", 0, 0, 1, (key,)), 1)
-    before = TRAIL_BLOCK_RECORDS - 1
-    assert [each.revision for each in event_log.of_key("k", before)] == [before + 1]
+    before = EVENT_BLOCK_RECORDS - 1
+    assert [each.revision for each in event_log.events_of_key("k", before)] == [before + 1]
     assert [each.revision for each in event_log.search_key_events("k", before, 1)[0]] == [
         before + 1
     ]
     assert [each.revision for each in event_log.read(before, 2)] == [before + 1, before + 2]
-    assert list(event_log.of_key("k", before + 1)) == []
+    assert list(event_log.events_of_key("k", before + 1)) == []

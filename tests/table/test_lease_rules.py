@@ -21,7 +21,7 @@ from holdfast.table import (
     SetLease,
     check_invariants,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 
 
 class Table:
@@ -34,14 +34,14 @@ class Table:
     def ask(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
-        entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST)
+        entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST_LEVEL)
         outcomes = dict(self.machine.apply(entry))
         check_invariants(self.machine)
         return outcomes[origin]
 
     def pass_time(self, ms: int) -> None:
         while ms > 0:
-            self.machine.apply(Entry(1, min(ms, 500), level=HIGHEST))
+            self.machine.apply(Entry(1, min(ms, 500), level=HIGHEST_LEVEL))
             ms -= 500
 
     def holder(self, key: str) -> str | None:

@@ -19,7 +19,6 @@ from holdfast.table import (
     Limits,
     LockView,
     Machine,
-    Note,
     OpenSession,
     Operation,
     Origin,
@@ -33,6 +32,7 @@ from holdfast.table import (
     RenewSession,
     Resolve,
     SessionOpened,
+    StoredCheckpoint,
     Terms,
     Withdraw,
     check_invariants,
@@ -347,7 +347,7 @@ def test_checkpoints_are_limited_in_bytes_of_every_key() -> None:
     assert isinstance(desk.ask(Checkpoint("a", 1, "12345")), Checkpointed)
     assert isinstance(desk.ask(Checkpoint("a", 1, "éé1")), Checkpointed)
     assert desk.refusal(Checkpoint("a", 1, "123456")).limit == "checkpoint_bytes_max"
-    assert desk.machine.lock("k").checkpoint == Note(1, "éé1")
+    assert desk.machine.lock("k").checkpoint == StoredCheckpoint(1, "éé1")
 
 
 def test_closed_keys_count_as_held() -> None:

@@ -22,7 +22,7 @@ from holdfast.table import (
     Terms,
     scanning,
 )
-from holdfast.table.scanning import IN_USE, Scan, closed_by
+from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -70,7 +70,7 @@ def test_whatever_happens_meanwhile_the_page_is_that_of_the_last_step(
     before: list[Operation], meanwhile: list[Operation], limit: int, after: str | None
 ) -> None:
     """Nothing is missing that is in use at the end, up to where the page ends; nothing is there that is not."""
-    for kind in (IN_USE, closed_by(None)):
+    for kind in (IN_USE, closed_key_filter(None)):
         table = Table()
         for operation in before:
             table.do(operation)

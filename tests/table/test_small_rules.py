@@ -22,7 +22,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.outcomes import Granted, Queued, Refused, Released, Renewed, Resolved
 
 ALICE, BOB, OWN = "a" * 32, "b" * 32, "c" * 32
@@ -41,7 +41,9 @@ class Table:
     def ask(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
-        outcomes = self.machine.apply(Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST))
+        outcomes = self.machine.apply(
+            Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST_LEVEL)
+        )
         check_invariants(self.machine)
         self.others = [each for to, each in outcomes if to != origin]
         (own,) = [each for to, each in outcomes if to == origin]
@@ -162,7 +164,7 @@ def test_what_is_asked_of_a_session_that_is_not_there_is_nothing(table: Table) -
     assert [machine.session_owner(each) for each in (ALICE, BOB, "x")] == ["alice", None, None]
     assert [machine.knows_request(each, 1) for each in (ALICE, BOB, "x")] == [True, False, False]
     assert not machine.knows_request(ALICE, 2)
-    assert [machine.forced_of(each) for each in (ALICE, "x")] == [(), ()]
+    assert [machine.forced_tokens_of(each) for each in (ALICE, "x")] == [(), ()]
     assert [machine.implicit_hold(each, ("l",)) for each in (OWN, ALICE, "x")] == [2, None, None]
     assert machine.implicit_hold(OWN, ("k",)) is None
     table.ask(Release(OWN, 2))

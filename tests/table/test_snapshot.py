@@ -121,7 +121,7 @@ def test_a_snapshot_is_read_in_steps_that_do_not_grow_with_the_state(
     read: list[Machine] = []
 
     def to_the_end() -> Generator[None, None, None]:
-        read.append((yield from Machine.restoring(machine.snapshot(), Limits())))
+        read.append((yield from Machine.restore_in_steps(machine.snapshot(), Limits())))
 
     steps = sum(1 for _ in to_the_end())
     assert steps >= 2 * 300 / 10, "sessions and holds"

@@ -20,7 +20,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.steps import AT_ONCE
+from holdfast.table.steps import STEPS_BEFORE_PAUSE
 
 MANY = 3_000
 HOLDER, WAITER = "h" * 32, "w" * 32
@@ -111,12 +111,12 @@ def test_much_work_is_done_in_small_steps(name: str) -> None:
         return len(outcomes), totals.grants + totals.releases + totals.expired_holds
 
     steps, most, before = 0, 0, done()
-    for _ in log.machine.applying(entry, outcomes):
+    for _ in log.machine.apply_in_steps(entry, outcomes):
         now = done()
         most = max(most, now[0] - before[0], now[1] - before[1])
         steps, before = steps + 1, now
-    assert steps >= MANY - AT_ONCE
-    assert most <= 2 * AT_ONCE
+    assert steps >= MANY - STEPS_BEFORE_PAUSE
+    assert most <= 2 * STEPS_BEFORE_PAUSE
     assert outcomes == expected
     assert log.machine.state_hash() == other.state_hash()
     check_invariants(log.machine)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table.swept_heap import AT_A_TIME, SweptHeap
+from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, SweptHeap
 
 CHANGES = st.lists(
     st.tuples(st.sampled_from(["push", "drop", "pop"]), st.integers(0, 30)), max_size=400
@@ -50,6 +50,6 @@ def test_no_change_looks_at_more_than_a_few_left_overs() -> None:
         looked_at, changes = 0, changes + 1
         heap.push((100_000 + changes,))
         heap.sweep(living, 4)
-        assert looked_at <= AT_A_TIME
-    assert changes <= (100_000 + AT_A_TIME) / 4 + 1
+        assert looked_at <= SWEEP_BATCH_SIZE
+    assert changes <= (100_000 + SWEEP_BATCH_SIZE) / 4 + 1
     assert set(heap) >= {(100_000 + number,) for number in range(1, changes + 1)}

@@ -38,7 +38,6 @@ from holdfast.table import (
     Limits,
     Machine,
     Malformed,
-    Note,
     OpenSession,
     Operation,
     Origin,
@@ -52,6 +51,7 @@ from holdfast.table import (
     RenewSession,
     Resolve,
     ResolveDone,
+    StoredCheckpoint,
     Terms,
     Withdraw,
     check_invariants,
@@ -148,7 +148,7 @@ def write_value(value: Any) -> str:
     if isinstance(value, Previous):
         floor = "" if value.floor is None else f":floor={value.floor}"
         return f"{value.token}:{value.ended}{floor}{':failed' * value.failed}{':resolved' * value.resolved}"
-    if isinstance(value, Note):
+    if isinstance(value, StoredCheckpoint):
         return f"{value.token}:{value.value}"
     if isinstance(value, ClosedView):
         result = "" if value.result is None else f":{value.result}"

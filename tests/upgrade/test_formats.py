@@ -8,15 +8,15 @@ import kept
 import msgpack
 import pytest
 
-from holdfast.table import Limits, Machine, check_invariants, decode_entry, level_of
+from holdfast.table import Limits, Machine, check_invariants, decode_entry, peek_format_level
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import HIGHEST, LOWEST
-from holdfast.table.limits import LATER, digest
+from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.limits import LIMITS_ADDED_LATER, digest
 from holdfast.table.operations import Malformed
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
 from holdfast_coordinator.raft.core import messages
-from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.storage import verification
 from holdfast_coordinator.raft.transport import frames
 
@@ -39,7 +39,7 @@ def replayed(level: int) -> Machine:
 def test_entries_are_read_and_lead_to_the_state_that_they_led_to(level: int) -> None:
     """To the byte: a node of the older version that applies the same log has the same hash."""
     told = kept.read_json(level, "entries.json")
-    assert {level_of(bytes.fromhex(each)) for each in told["entries"]} == {level}
+    assert {peek_format_level(bytes.fromhex(each)) for each in told["entries"]} == {level}
     machine = replayed(level)
     assert machine.level == level
     assert machine.state_hash().hex() == told["state_hash"]
@@ -63,11 +63,11 @@ def test_the_frames_of_a_connection_are_understood(level: int) -> None:
     dialer, acceptor = told["hello of the dialer"], told["hello of the acceptor"]
     assert frames.parse_hello(dialer)[:3] == ("kept", "n1", "n2")
     assert frames.parse_hello(acceptor)[:3] == ("kept", "n2", "n1")
-    proof = frames.proof(kept.SECRET, b"acceptor", dialer, acceptor)
+    proof = frames.compute_proof(kept.SECRET, b"acceptor", dialer, acceptor)
     assert proof == told["proof of the acceptor"]
-    key = frames.proof(kept.SECRET, b"dialer key", dialer, acceptor)
+    key = frames.compute_proof(kept.SECRET, b"dialer key", dialer, acceptor)
     said = {
-        name: frames.open_frame(key, sequence, told[name][frames.LENGTH.size :])
+        name: frames.verify_frame(key, sequence, told[name][frames.LENGTH_PREFIX.size :])
         for name, sequence in (
             ("verdict", frames.VERDICT_SEQUENCE),
             ("messages", 0),
@@ -98,14 +98,14 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
     """Journal and snapshot together give the locks that were held when the nodes were stopped."""
     kept.unpack_directories(level, tmp_path)
     directory = tmp_path / "data" / node
-    found = verification.inspect(directory)
+    found = verification.inspect_journal(directory)
     assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
     newest = max(path for path in directory.iterdir() if path.name.startswith("snapshot-"))
-    assert compaction.inspect(newest)["holds"]
-    machine = Machine.restore(unwrap(newest.read_bytes()[512:])[1])
+    assert compaction.inspect_snapshot(newest)["holds"]
+    machine = Machine.restore(split_snapshot_payload(newest.read_bytes()[512:])[1])
     index = int(newest.name.removeprefix("snapshot-"))
     for command, at, _ in found.entries:
-        if at > index and command[:1] == messages.ENTRY_OWN:
+        if at > index and command[:1] == messages.ENTRY_APPLICATION:
             machine.apply(decode_entry(command[1:]))
     told = kept.read_json(level, "cluster.json")
     assert machine.level == level
@@ -118,14 +118,14 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
 
 
 def test_the_digest_of_the_limits_is_that_of_the_first_release(level: int) -> None:
-    """Or nodes of two versions would refuse each other. A limit that is added goes into `LATER`; a default is never changed."""
+    """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`; defaults never change."""
     del level
     assert digest(Limits()).hex() == DIGEST_OF_THE_DEFAULTS
     assert digest(Limits(waiters_max=7)) != digest(Limits())
-    assert all(name in Limits.__dataclass_fields__ for name in LATER)
+    assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)
 
 
 def test_every_level_that_this_version_reads_is_kept(level: int) -> None:
     """Whoever adds a level runs tools/format_fixtures.py."""
-    assert list(range(LOWEST, HIGHEST + 1)) == kept.LEVELS
-    assert LOWEST <= level <= HIGHEST
+    assert list(range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)) == kept.LEVELS
+    assert LOWEST_LEVEL <= level <= HIGHEST_LEVEL

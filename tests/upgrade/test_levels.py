@@ -12,7 +12,7 @@ from holdfast.table import (
     Acquire,
     Checkpoint,
     Entry,
-    Levels,
+    FormatLevelRange,
     Limits,
     Machine,
     OpenSession,
@@ -22,22 +22,22 @@ from holdfast.table import (
     SnapshotUnreadable,
     decode_entry,
     encode_entry,
-    level_of,
     levels,
+    peek_format_level,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.batcher import Batcher
 from holdfast_coordinator.node.peer_levels import (
+    FormatLevelTracker,
     InvalidVersionReport,
-    PeerLevels,
     decode_version_report,
 )
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
 
-OLD = Levels(highest=1)
-NEW = Levels(highest=2)
+OLD = FormatLevelRange(highest=1)
+NEW = FormatLevelRange(highest=2)
 
 
 class Log(ScriptedLog):
@@ -74,7 +74,7 @@ class Cluster:
         self.log = Log()
         self.nodes: dict[str, Node] = {}
 
-    def start(self, name: str, known: Levels) -> None:
+    def start(self, name: str, known: FormatLevelRange) -> None:
         """With everything that was applied before, as from its journal; then it is connected with all that are there."""
         node = Node(
             name,
@@ -111,7 +111,7 @@ class Cluster:
         return [node.machine.level for node in self.nodes.values()]
 
     def written(self) -> list[int | None]:
-        return [level_of(payload) for _, payload in self.log.entries]
+        return [peek_format_level(payload) for _, payload in self.log.entries]
 
 
 @pytest.fixture
@@ -190,7 +190,7 @@ def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
     assert next_entry(8, raises=False) is None
     entry = next_entry(8, raises=True)
     assert entry is not None
-    assert level_of(entry) == 2
+    assert peek_format_level(entry) == 2
     assert next_entry(8, raises=True) is None
     assert next_entry(9, raises=True) is not None
 
@@ -198,7 +198,7 @@ def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
 async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster: Cluster) -> None:
     """Whether it is told by a peer, by an entry, or by a snapshot; and by name of the setting, if that is what holds it."""
     node = cluster.nodes["n3"]
-    said = PeerLevels("n1", cluster.names, NEW, "9.9").encode_report(2)
+    said = FormatLevelTracker("n1", cluster.names, NEW, "9.9").encode_report(2)
     newer = (
         r"has format level 2, but this version of holdfast supports levels up to 1; start the newer"
     )
@@ -210,14 +210,14 @@ async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster
     raised.apply(Entry(1, 0, level=2))
     with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {newer}"):
         list(node.restore(9, 1, raised.snapshot()))
-    held = Levels(highest=1, held=True).why_not(2) or ""
+    held = FormatLevelRange(highest=1, held=True).explain_unsupported(2) or ""
     assert "remove format_level_max" in held
 
 
 async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster: Cluster) -> None:
     """It has forgotten what level 1 means: somebody left out a version."""
     node = cluster.nodes["n3"]
-    node._levels.supported = Levels(lowest=2, highest=3)
+    node._levels.supported = FormatLevelRange(lowest=2, highest=3)
     older = (
         "has format level 1, but this version of holdfast supports levels from 2 on; upgrade one"
     )
@@ -249,7 +249,7 @@ async def test_a_younger_operation_is_refused_until_all_know_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the node, before it is sent; and by the machine, as a version refuses it that does not know it: nothing parts them."""
-    monkeypatch.setattr(levels, "NEEDED", {Checkpoint: 2})
+    monkeypatch.setattr(levels, "OPERATION_LEVELS", {Checkpoint: 2})
     younger = Checkpoint("s" * 32, 1, "note")
     await cluster.done("n1", Acquire(("k",), "s" * 32, request_id=1))
     refused = await cluster.done("n1", younger)
@@ -289,7 +289,7 @@ def test_a_snapshot_says_what_reads_it() -> None:
         raw[1][-1] = level
         with pytest.raises(SnapshotUnreadable, match="not a snapshot"):
             Machine.restore(msgpack.packb(raw))
-    raw[1][-1] = HIGHEST + 1
+    raw[1][-1] = HIGHEST_LEVEL + 1
     with pytest.raises(SnapshotUnreadable, match="start the newer version"):
         Machine.restore(msgpack.packb(raw))
     with pytest.raises(SnapshotUnreadable, match=r"version 4.* start the newer version"):
@@ -299,7 +299,7 @@ def test_a_snapshot_says_what_reads_it() -> None:
 def test_the_level_of_an_entry_is_seen_without_reading_it() -> None:
     """Of every one that there can be, and of nothing else."""
     for level in (1, 2, 100):
-        assert level_of(encode_entry(Entry(1, 0, level=level))) == level
+        assert peek_format_level(encode_entry(Entry(1, 0, level=level))) == level
     assert decode_entry(encode_entry(Entry(3, 4, level=2))) == Entry(3, 4, level=2)
     for raw in (b"", b"\x95", b"\x95\x00", b"\x93\x01", msgpack.packb([101, 1, 0, []]), b"x1"):
-        assert level_of(raw) is None
+        assert peek_format_level(raw) is None

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from holdfast.errors import HoldfastError
-from holdfast.table import Levels, check_invariants
+from holdfast.table import FormatLevelRange, check_invariants
 from holdfast_coordinator.node import Node
 from holdfast_jepsen.checker import linearizability, orders
 from holdfast_jepsen.sim.client import SimClient
@@ -22,7 +22,7 @@ from holdfast_jepsen.sim.world import MILLISECOND, SECOND, World
 from holdfast_jepsen.workloads import mix as workloads
 
 NAMES = ("n1", "n2", "n3")
-OLD, NEW = Levels(highest=1), Levels(highest=2)
+OLD, NEW = FormatLevelRange(highest=1), FormatLevelRange(highest=2)
 AWAY = 700 * MILLISECOND
 """Longer than an election, so that each restart of the leader costs one."""
 WITHIN = 20 * SECOND
@@ -30,7 +30,7 @@ KEPT_KEY = "held through it all"
 SNAPSHOT_VERSIONS = {1: 2, 2: 3}
 
 
-def node_class(versions: dict[str, Levels]) -> type[Node]:
+def node_class(versions: dict[str, FormatLevelRange]) -> type[Node]:
     """Nodes of the version that each machine has installed when its process starts."""
 
     class Installed(Node):
@@ -86,7 +86,7 @@ class Upgrade:
         leader = self.cluster.leader
         return leader is not None and len(self.nodes) == 3 and all(n.is_ready for n in self.nodes)
 
-    def restart(self, name: str, known: Levels) -> None:
+    def restart(self, name: str, known: FormatLevelRange) -> None:
         """Killed, and started with another version; the cluster has recovered when this returns."""
         server = next(each for each in self.cluster.servers if each.name == name)
         server.kill()

@@ -14,7 +14,7 @@ import kept
 import pytest
 
 import holdfast
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 from servers.leader import leader_of, stop_the_leader
 
@@ -115,7 +115,7 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
             await step_down(cluster, http, work)
             cluster.hold_at(None)
             await restart_each(cluster, http, work)
-            raised = f'"format_level": {HIGHEST}'
+            raised = f'"format_level": {HIGHEST_LEVEL}'
             await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
             before = len(work.tokens)
             await until(lambda: len(work.tokens) > before)
@@ -196,8 +196,8 @@ async def check_refused(cluster: Kept, name: str) -> None:
     """On the data of a level that it is not to know, a node does not start."""
     cluster.hold_at(1)
     await cluster.kill(name, Signals.SIGTERM)
-    await cluster.start_unready(name)
-    assert await cluster.ended(name) == 2
+    await cluster.start_without_waiting(name)
+    assert await cluster.wait_for_exit(name) == 2
     last = cluster.log(name).strip().splitlines()[-1]
     assert "cannot start" in last
     assert "remove format_level_max" in last

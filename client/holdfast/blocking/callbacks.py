@@ -15,13 +15,13 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 
-def on_a_thread(callback: Callable[P, object] | None) -> Callable[P, object] | None:
+def wrap_threaded_callback(callback: Callable[P, object] | None) -> Callable[P, object] | None:
     """Wrap a callback so that it runs on a worker thread instead of the event loop, passing None through."""
-    return None if callback is None else OnAThread(callback)
+    return None if callback is None else ThreadedCallback(callback)
 
 
 @dataclass(frozen=True)
-class OnAThread(Generic[P]):
+class ThreadedCallback(Generic[P]):
     """A wrapper that runs a callback on a worker thread. Unlike a closure, it can be pickled."""
 
     callback: Callable[P, object]

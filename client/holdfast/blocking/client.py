@@ -15,21 +15,31 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
-from holdfast.blocking.callbacks import OnAThread, on_a_thread
+from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.decorator import OnHeld, P, R, function_name, locked_blocking, wait_of
+from holdfast.decorator import OnHeld, P, R, function_name, resolve_wait, wrap_function_in_lock
 from holdfast.errors import ClientClosed, HoldfastError
 from holdfast.exits import is_failure
-from holdfast.keys import keys_of
+from holdfast.keys import to_key_tuple
 from holdfast.once import OnceFunction, OnceKeywords, check_usage
-from holdfast.options import HoldKeywords, LockKeywords, hooks_of, lock_options, shows_options
+from holdfast.options import (
+    HoldKeywords,
+    LockKeywords,
+    build_hooks,
+    document_lock_options,
+    lock_options,
+)
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolder
-from holdfast.sessions.caller_requests import ask
-from holdfast.sessions.holds import NOT_HELD, NOT_OF_A_CHILD, report_nothing_released
+from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.holds import (
+    NOT_HELD_AFTER_FORK_MESSAGE,
+    NOT_HELD_MESSAGE,
+    report_nothing_released,
+)
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 
 if TYPE_CHECKING:
@@ -99,8 +109,8 @@ def connect_sync(
             token=token,
             tls=tls,
             require=require,
-            hooks=hooks_of(on_a_thread(on_at_risk), on_a_thread(on_lost)),
-            on_renewed=on_a_thread(on_renewed),
+            hooks=build_hooks(wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost)),
+            on_renewed=wrap_threaded_callback(on_renewed),
         )
     )
 
@@ -139,7 +149,7 @@ class Client(BlockingClusterCalls):
         **keywords: Unpack[HoldKeywords],
     ) -> BlockingLock[SharedGrant]: ...
 
-    @shows_options
+    @document_lock_options
     def lock(
         self, keys: str | Sequence[str], **keywords: Unpack[LockKeywords]
     ) -> BlockingLock[Any]:
@@ -160,7 +170,7 @@ class Client(BlockingClusterCalls):
         return self._lock(keys, keywords)
 
     def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
-        return BlockingLock(self, keys_of(keys), lock_options(keywords, run=OnAThread))
+        return BlockingLock(self, to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
 
     def _lock_with(
         self, keys: tuple[str, ...], options: LockOptions
@@ -243,11 +253,11 @@ class Client(BlockingClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function cannot be decorated.
         """
-        keywords["wait"] = wait_of(on_held, keywords.get("wait", 0.0))
+        keywords["wait"] = resolve_wait(on_held, keywords.get("wait", 0.0))
         self._lock("-", keywords)  # validate the options at decoration time
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
-            return locked_blocking(
+            return wrap_function_in_lock(
                 function, templates, lambda keys: self._lock(keys, keywords), on_held
             )
 
@@ -305,12 +315,12 @@ class Client(BlockingClusterCalls):
             Unreachable: No node accepted the request.
             UnknownOutcome: The outcome could not be determined. The request is withdrawn in the background.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         holder = self._holder()
-        asked = ask(thread.client._holds.client, key)
+        asked = record_acquire(thread.client._holds.client, key)
         return thread.run(
-            thread.client._acquire_plain(key, wait, max_hold, holder, asked),
-            give_back=lambda got: thread.client._release_plain(key, holder) if got else None,
+            thread.client._acquire_manual(key, wait, max_hold, holder, asked),
+            give_back=lambda got: thread.client._release_manual(key, holder) if got else None,
         )
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
@@ -325,9 +335,11 @@ class Client(BlockingClusterCalls):
         """
         thread = self._loop_thread_if_running()
         if thread is None:
-            found: Grant | str = NOT_HELD if not self._is_child else NOT_OF_A_CHILD
+            found: Grant | str = (
+                NOT_HELD_MESSAGE if not self._is_child else NOT_HELD_AFTER_FORK_MESSAGE
+            )
         else:
-            found = thread.client._holds.to_release(key, self._holder())
+            found = thread.client._holds.find_grant_to_release(key, self._holder())
         if thread is None or isinstance(found, str):
             report_nothing_released(key, str(found))
             return False
@@ -348,7 +360,9 @@ class Client(BlockingClusterCalls):
         thread = self._loop_thread_if_running()
         if thread is None:
             return None
-        return cast("BlockingGrant | None", thread.client._holds.plain(key, self._holder()))
+        return cast(
+            "BlockingGrant | None", thread.client._holds.find_manual_grant(key, self._holder())
+        )
 
     def report_late_write(self, stale: Stale) -> None:
         """Report to the cluster that a resource rejected a write with a stale fencing token.
@@ -359,16 +373,18 @@ class Client(BlockingClusterCalls):
             stale: The error with which the resource rejected the write.
         """
         try:
-            thread = self._running()
+            thread = self._ensure_loop_thread()
         except ClientClosed:
             log.debug("a stale write was not reported to the cluster: the client was closed")
             return
-        thread.tell(thread.client._late_writes.tell, stale)
+        thread.call_soon(thread.client._late_writes.report, stale)
 
     def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""
         thread = self._thread
-        return None if self._is_closed or thread is None or not thread.is_ours else thread
+        return (
+            None if self._is_closed or thread is None or not thread.is_in_this_process else thread
+        )
 
     def __reduce__(self) -> tuple[type[Client], tuple[Settings, Callable[[], Ports]]]:
         """Pickle only the settings, so that unpickling creates a separate client without any holds."""
@@ -405,15 +421,15 @@ class Client(BlockingClusterCalls):
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
         thread = self._thread
-        if self._is_closed or thread is None or not thread.is_ours:
+        if self._is_closed or thread is None or not thread.is_in_this_process:
             state = "closed" if self._is_closed else "idle"
             return f"<Client endpoints={len(self._settings.endpoints)} {state}>"
         return f"<Client of {thread.client!r}>"
 
-    def _running(self) -> LoopThread:
+    def _ensure_loop_thread(self) -> LoopThread:
         """Return this process's event loop thread, starting it on first use."""
         thread = self._thread
-        if thread is not None and thread.is_ours and not self._is_closed:
+        if thread is not None and thread.is_in_this_process and not self._is_closed:
             return thread
         with self._starting:
             if self._loop_thread_if_running() is None and not self._is_closed:
@@ -444,7 +460,7 @@ class Client(BlockingClusterCalls):
         """Reset the client in a forked child, including its mutex, which a parent thread may have held."""
         self._is_child = True
         if self._thread is not None:
-            forks.keep_for_ever(self._thread)
+            forks.prevent_garbage_collection(self._thread)
         self._thread = None
         self._starting = threading.RLock()
         self._local = threading.local()
@@ -457,5 +473,5 @@ class _ThreadExitSentinel:
 def _thread_ended(client_ref: weakref.ref[Client], holder: object) -> None:
     client = client_ref()
     thread = None if client is None else client._thread
-    if thread is not None and thread.is_ours:
-        thread.tell(thread.client._holds.report_forgotten, holder)
+    if thread is not None and thread.is_in_this_process:
+        thread.call_soon(thread.client._holds.warn_if_still_holding, holder)

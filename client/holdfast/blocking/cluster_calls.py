@@ -25,22 +25,22 @@ class BlockingClusterCalls(ABC):
     """The base class that gives `Client` its status, history and operator calls."""
 
     @abstractmethod
-    def _running(self) -> LoopThread:
+    def _ensure_loop_thread(self) -> LoopThread:
         """Return this process's event loop thread, starting it on first use."""
 
     def status(self) -> ClusterInfo:
         """Return the cluster status from the first node that responds."""
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.status())
 
     def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
         """Return the cluster status, or the error, from each endpoint."""
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.statuses())
 
     def reports(self) -> dict[str, NodeReport | HoldfastError]:
         """Return the node's diagnostic report, or the error, from each endpoint."""
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.reports())
 
     def read_lock(self, key: str) -> LockInfo:
@@ -49,7 +49,7 @@ class BlockingClusterCalls(ABC):
         Args:
             key: The key to read.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.read_lock(key))
 
     def list_locks(
@@ -62,7 +62,7 @@ class BlockingClusterCalls(ABC):
             limit: The maximum page size.
             after: The `next` cursor of the previous page.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.list_locks(prefix, limit=limit, after=after))
 
     def watch(
@@ -88,7 +88,7 @@ class BlockingClusterCalls(ABC):
             ValueError: `timeout` is negative.
         """
         check_timeout(timeout)
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return BlockingWatch(
             thread, thread.client.watch(prefix, after=after, restart=restart), timeout
         )
@@ -111,7 +111,7 @@ class BlockingClusterCalls(ABC):
             after: The `next` cursor of the previous page.
             limit: The maximum page size.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         page = thread.client.history_page(key, since=since, until=until, after=after, limit=limit)
         return thread.run(page)
 
@@ -129,7 +129,7 @@ class BlockingClusterCalls(ABC):
             since: The earliest time to include, as an aware datetime or Unix seconds.
             until: The latest time to include.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.history(key, since=since, until=until))
 
     def export_history(self, *, after: int = 0) -> Iterator[bytes]:
@@ -145,7 +145,7 @@ class BlockingClusterCalls(ABC):
             NoLongerKept: The events after `after` were dropped.
             Unreachable: The cluster cannot be reached. An interrupted export has no `end` line.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.export_history(after=after))
 
     def explain(self, key: str) -> Explanation:
@@ -154,7 +154,7 @@ class BlockingClusterCalls(ABC):
         Args:
             key: The key to diagnose.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.explain(key))
 
     def closures(
@@ -173,7 +173,7 @@ class BlockingClusterCalls(ABC):
             limit: The maximum page size.
             after: The `next` cursor of the previous page.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         return thread.run(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
     def force_release(
@@ -194,7 +194,7 @@ class BlockingClusterCalls(ABC):
             Refused: There is no such hold (code `not_held`).
             UnknownOutcome: Some holds may not have ended. Call again.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run(work)
 
@@ -221,7 +221,7 @@ class BlockingClusterCalls(ABC):
         Returns:
             False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
         """
-        thread = self._running()
+        thread = self._ensure_loop_thread()
         work = thread.client.resolve(
             key, token=token, reason=reason, operator=operator, result=result, retain=retain
         )

@@ -23,7 +23,7 @@ class ElectionClient(Protocol):
     def lock(self, keys: str, **keywords: Unpack[HoldKeywords]) -> BlockingLock[BlockingGrant]:
         """Return an exclusive lock on a key."""
 
-    def _running(self) -> LoopThread: ...
+    def _ensure_loop_thread(self) -> LoopThread: ...
 
 
 class BlockingElection:
@@ -54,7 +54,7 @@ class BlockingElection:
             timeout: Seconds without a change after which iteration stops, or None for no limit.
         """
         check_timeout(timeout)
-        thread = self._client._running()
+        thread = self._client._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.election(self._name).observe(), timeout)
 
 
@@ -66,7 +66,7 @@ class BlockingCampaign:
         self._lock = lock
 
     def __enter__(self) -> BlockingLeadership:
-        return BlockingLeadership(self._client._running(), self._lock.__enter__())
+        return BlockingLeadership(self._client._ensure_loop_thread(), self._lock.__enter__())
 
     def __exit__(
         self,

@@ -42,8 +42,8 @@ def iterate_blocking(
         ):
             yield item
     finally:
-        if not thread.is_ours:
-            forks.keep_for_ever(items)
+        if not thread.is_in_this_process:
+            forks.prevent_garbage_collection(items)
         elif not thread.is_stopped:
             thread.run(_close(items))
 

@@ -10,7 +10,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
 
-from holdfast.grant import STAYS_HERE, Grant
+from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -26,7 +26,7 @@ G = TypeVar("G", bound=Grant)
 class Acquirer(Protocol):
     """The client operations that a blocking lock needs."""
 
-    def _running(self) -> LoopThread: ...
+    def _ensure_loop_thread(self) -> LoopThread: ...
 
     def _holder(self) -> object: ...
 
@@ -75,7 +75,7 @@ class BlockingLock(Generic[G]):
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError("this lock object is in use; make one for each block")
         try:
-            thread = self._client._running()
+            thread = self._client._ensure_loop_thread()
             grant = thread.run(
                 thread.client._acquire(self._keys, self._options, self._client._holder()),
                 give_back=thread.client._release_unused,
@@ -98,9 +98,9 @@ class BlockingLock(Generic[G]):
         self._entered = None
         self._in_use.release()
         if exc is not None:
-            grant._left_by(exc)
+            grant._record_block_error(exc)
         lost = grant._lost_error()
-        if grant._state != "released" and thread.is_ours and not thread.is_stopped:
+        if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
             thread.run(thread.client._release(grant))
         if lost is None:
             return
@@ -113,7 +113,7 @@ class BlockingLock(Generic[G]):
         self,
     ) -> tuple[type[BlockingLock[G]], tuple[Acquirer, tuple[str, ...], LockOptions]]:
         if self._entered is not None:
-            raise TypeError(STAYS_HERE)
+            raise TypeError(NOT_PICKLABLE_MESSAGE)
         return type(self), (self._client, self._keys, self._options)
 
     def __repr__(self) -> str:

@@ -27,8 +27,8 @@ from holdfast.blocking.grant import make_grant_factory
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
 from holdfast.runtime.clock import BootClock
-from holdfast.runtime.threads import CALLBACK_EXECUTOR, NAMES
-from holdfast.sessions.holds import name_of, some_of
+from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR
+from holdfast.sessions.holds import describe_grants, describe_holder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -53,7 +53,7 @@ class LoopThread:
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
         self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
-        self._calls: set[Call] = set()
+        self._calls: set[CrossThreadCall] = set()
         self._has_ended = False
         self._thread.start()
         CALLBACK_EXECUTOR.prepare()
@@ -69,7 +69,7 @@ class LoopThread:
         If the caller is interrupted, `work` is cancelled or `give_back` undoes its result. In a forked child this raises
         `ClientClosed`.
         """
-        if not self.is_ours:
+        if not self.is_in_this_process:
             work.close()
             raise ClientClosed(
                 "this object belongs to the parent of this forked process; create a new one here"
@@ -80,12 +80,12 @@ class LoopThread:
         if self.is_stopped:
             work.close()
             raise ClientClosed("the client was closed")
-        call = Call(work, give_back, self._calls)
+        call = CrossThreadCall(work, give_back, self._calls)
         try:
             self._submit_call(call)
             outcome, error = call.done.get()
         except BaseException:
-            self.tell(Call.abandon, call)
+            self.call_soon(CrossThreadCall.abandon, call)
             raise
         if error is not None:
             try:
@@ -95,22 +95,22 @@ class LoopThread:
         result: T = outcome
         return result
 
-    def _submit_call(self, call: Call) -> None:
+    def _submit_call(self, call: CrossThreadCall) -> None:
         """Submit a call to the event loop, or fail it if the loop has ended.
 
         If the loop ends at this moment, either `_run_loop` finds the call or this method sees `_has_ended`.
         """
         self._calls.add(call)
-        self.tell(Call.start, call)
+        self.call_soon(CrossThreadCall.start, call)
         if self._has_ended:
             call.fail_as_closed()
 
     @property
-    def is_ours(self) -> bool:
+    def is_in_this_process(self) -> bool:
         """Whether the thread was started by the current process rather than inherited through a fork."""
         return self._pid == os.getpid()
 
-    def tell(self, what: Callable[[T], object], value: T) -> None:
+    def call_soon(self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the event loop without waiting. Do nothing if the loop has closed."""
         try:
             self._loop.call_soon_threadsafe(what, value)
@@ -124,11 +124,11 @@ class LoopThread:
 
     def begin_stop(self) -> bool:
         """Start closing the client without waiting, and return False in a forked child. Finalizers may call this."""
-        if not self.is_ours:
+        if not self.is_in_this_process:
             return False
         if not self.is_stopped:
             self.is_stopped = True
-            self.tell(self._start_shutdown, threading.current_thread())
+            self.call_soon(self._start_shutdown, threading.current_thread())
         return True
 
     def _start_shutdown(self, closing: threading.Thread) -> None:
@@ -140,13 +140,15 @@ class LoopThread:
         time 1  if the lock were released now, another worker would capture it too, and see a clean end before it
         time 2  the thread finishes its capture
         """
-        working = self.client._holds.at_work(closing)
+        working = self.client._holds.held_by_running_threads(closing)
         if working:
-            self.client._sessions.at_work = frozenset(each.token for each in working)
+            self.client._sessions.held_by_running_threads = frozenset(
+                each.token for each in working
+            )
             log.warning(
                 "the client was closed while %s still runs and holds %s: left to expire, because a thread cannot be stopped",
-                name_of(working[0]._holder),
-                some_of(working),
+                describe_holder(working[0]._holder),
+                describe_grants(working),
             )
         self._ending = self._loop.create_task(self.client.aclose(), name="holdfast: close")
         self._ending.add_done_callback(lambda _: self._loop.stop())
@@ -173,14 +175,14 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     plain = loop.run_in_executor
 
     def run_in_executor(executor: Any, work: Any, *arguments: Any) -> asyncio.Future[Any]:
-        return plain(NAMES if executor is None else executor, work, *arguments)
+        return plain(DNS_EXECUTOR if executor is None else executor, work, *arguments)
 
     # Not `set_default_executor`: it asks for a pool of `concurrent.futures`, whose threads end with the main thread.
     loop.run_in_executor = run_in_executor  # type: ignore[method-assign, assignment]
     return loop
 
 
-class Call:
+class CrossThreadCall:
     """A coroutine that another thread has submitted to the event loop.
 
     Everything except `done` is accessed on the loop only, so that completion cannot race with abandonment.
@@ -190,7 +192,7 @@ class Call:
         self,
         work: Coroutine[Any, Any, Any],
         give_back: Callable[[Any], Coroutine[Any, Any, object] | None],
-        calls: set[Call],
+        calls: set[CrossThreadCall],
     ) -> None:
         """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.

@@ -28,7 +28,7 @@ class BlockingWatch:
 
     def _forked(self) -> None:
         """Keep a forked child from garbage-collecting, and so closing, the parent's connection."""
-        forks.keep_for_ever(self._watch)
+        forks.prevent_garbage_collection(self._watch)
 
     @property
     def revision(self) -> int | None:
@@ -58,7 +58,7 @@ class BlockingWatch:
 
     def close(self) -> None:
         """Stop watching and close the watch's connection."""
-        if self._thread.is_ours and not self._thread.is_stopped:
+        if self._thread.is_in_this_process and not self._thread.is_stopped:
             self._thread.run(self._close())
 
     async def _close(self) -> None:

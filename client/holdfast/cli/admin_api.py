@@ -60,11 +60,11 @@ def exit_code_for_error(code: object) -> int:
 
 def describe_request_error(url: str, error: Exception) -> str:
     """Explain why a request to `url` got no usable response, with a remedy if one is known."""
-    from holdfast.connection.connect_errors import UNREACHED, not_sent
-    from holdfast.connection.requester import unreachable
+    from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
+    from holdfast.connection.requester import unreachable_error
 
-    if isinstance(error, UNREACHED):
-        return str(unreachable(not_sent(url, error)))
+    if isinstance(error, CONNECT_ERRORS):
+        return str(unreachable_error(classify_connect_error(url, error)))
     if isinstance(error, ValueError):
         return f"{url} returned an invalid response; check that it is a Holdfast node"
     return f"request to {url} was interrupted: {str(error) or 'timed out'}"

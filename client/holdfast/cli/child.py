@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.cli.watchdog import Watchdog
-from holdfast.runtime.signals import answered
+from holdfast.runtime.signals import signals_to_handle
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,
@@ -40,7 +40,7 @@ class SignalRelay:
     def __init__(self, interrupted: Callable[[signal.Signals], None]) -> None:
         self._on_interrupt = interrupted
         self._group: int | None = None
-        self._signals = answered(FORWARDED_SIGNALS)
+        self._signals = signals_to_handle(FORWARDED_SIGNALS)
         self.stop_forwarded = False
         """Whether a stop signal was forwarded to the child command."""
 

@@ -21,7 +21,7 @@ from holdfast.connection.credentials import (
     ENV_CERTIFICATE_FILE,
     ENV_KEY_FILE,
     Credentials,
-    credentials_of,
+    build_credentials,
 )
 from holdfast.stores.address import parse_store
 
@@ -80,7 +80,7 @@ def load_credentials() -> Credentials:
     """Load the credentials given to the current command, or exit if one of their files is unusable."""
     credentials = click.get_current_context().meta.get(_CREDENTIALS_META_KEY, {})
     try:
-        return credentials_of(token=os.environ.get(ENV_BEARER), **credentials)
+        return build_credentials(token=os.environ.get(ENV_BEARER), **credentials)
     except ValueError as error:
         fail(str(error), exit_codes.USAGE)
 

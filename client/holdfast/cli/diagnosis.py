@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass, replace
 from itertools import combinations
 from typing import Any, Final, Literal
 
-from holdfast.cli.rounds import (
-    Round,
+from holdfast.cli.cluster_poll import (
+    ClusterPoll,
     find_live_members,
     find_members,
     find_non_members,
@@ -58,7 +58,7 @@ class Finding:
     advice: str = ""
 
 
-def diagnose(first: Round, second: Round, *, now_ms: int) -> list[Finding]:
+def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Finding]:
     """Run every health check on two polls of the cluster and return the findings, most severe first.
 
     `now_ms` is Unix time in milliseconds, used only for certificate expiry.
@@ -78,7 +78,7 @@ def diagnose(first: Round, second: Round, *, now_ms: int) -> list[Finding]:
     return sorted(findings, key=lambda finding: order[finding.severity])
 
 
-def _check_responses(poll: Round) -> list[Finding]:
+def _check_responses(poll: ClusterPoll) -> list[Finding]:
     findings = [
         Finding(
             "answers",
@@ -112,7 +112,7 @@ def _report_non_members(names: set[str]) -> list[Finding]:
     ]
 
 
-def _exclude_nodes(poll: Round, names: set[str]) -> Round:
+def _exclude_nodes(poll: ClusterPoll, names: set[str]) -> ClusterPoll:
     return replace(poll, reports=tuple(each for each in poll.reports if each.node not in names))
 
 
@@ -125,7 +125,7 @@ def _advise_on_error(error: HoldfastError) -> str:
     return "check the node's log; start the node or fix its network connection"
 
 
-def _check_cluster_id(poll: Round) -> list[Finding]:
+def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
     names = sorted({str(report.raw["cluster"]) for report in poll.reports})
     if len(names) == 1:
         return []
@@ -133,7 +133,7 @@ def _check_cluster_id(poll: Round) -> list[Finding]:
     return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
 
 
-def _check_data_directories(poll: Round) -> list[Finding]:
+def _check_data_directories(poll: ClusterPoll) -> list[Finding]:
     """Report nodes that their peers reject because they restarted with an empty data directory."""
     seen = "the node lost its data directory, so its peers reject it"
     return [
@@ -148,7 +148,7 @@ def _check_data_directories(poll: Round) -> list[Finding]:
     ]
 
 
-def _check_leader(poll: Round) -> list[Finding]:
+def _check_leader(poll: ClusterPoll) -> list[Finding]:
     leaders = sorted({report.leader for report in poll.reports if report.leader is not None})
     unadmitted = find_unadmitted_nodes(poll)
     lost = tuple(
@@ -184,7 +184,7 @@ def _check_leader(poll: Round) -> list[Finding]:
     return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} is the leader")]
 
 
-def _check_quorum(poll: Round) -> list[Finding]:
+def _check_quorum(poll: ClusterPoll) -> list[Finding]:
     """Check that a quorum of nodes is up and can survive another failure."""
     members, up = find_members(poll), find_live_members(poll)
     down = tuple(sorted(members - up))
@@ -220,7 +220,7 @@ def _check_quorum(poll: Round) -> list[Finding]:
     return [Finding("majority", "ok", _node_names(poll), seen)]
 
 
-def _check_peer_connections(poll: Round) -> list[Finding]:
+def _check_peer_connections(poll: ClusterPoll) -> list[Finding]:
     """Report pairs of running nodes that have no Raft connection to each other."""
     cut = []
     by_node = poll.by_node
@@ -238,7 +238,7 @@ def _check_peer_connections(poll: Round) -> list[Finding]:
     return [Finding("connections", "bad", tuple(cut), seen, advice)]
 
 
-def _check_lag(poll: Round) -> list[Finding]:
+def _check_lag(poll: ClusterPoll) -> list[Finding]:
     if has_never_had_leader(poll):
         return []  # the leader check reports the cause
     behind = []
@@ -263,7 +263,7 @@ def _check_lag(poll: Round) -> list[Finding]:
     return [Finding("lag", "ok", _node_names(poll), "every node is up to date")]
 
 
-def _check_versions(poll: Round) -> list[Finding]:
+def _check_versions(poll: ClusterPoll) -> list[Finding]:
     versions = sorted({report.version for report in poll.reports})
     if len(versions) > 1:
         seen = f"nodes run different versions: {', '.join(versions)}"
@@ -272,7 +272,7 @@ def _check_versions(poll: Round) -> list[Finding]:
     return [Finding("versions", "ok", _node_names(poll), f"all nodes run version {versions[0]}")]
 
 
-def _check_format_levels(poll: Round) -> list[Finding]:
+def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
     current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
     known = {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
     common, highest = min(known.values()), max(known.values())
@@ -294,7 +294,7 @@ def _check_format_levels(poll: Round) -> list[Finding]:
     return [Finding("format level", "warning", blockers, seen, advice)]
 
 
-def _check_disks(poll: Round) -> list[Finding]:
+def _check_disks(poll: ClusterPoll) -> list[Finding]:
     findings = []
     for report in poll.reports:
         syncs, free = report.raw["syncs"], report.raw["storage"]["free_bytes"]
@@ -321,7 +321,7 @@ def _check_disks(poll: Round) -> list[Finding]:
     return findings or [Finding("disk", "ok", _node_names(poll), seen)]
 
 
-def _check_done_records(poll: Round) -> list[Finding]:
+def _check_done_records(poll: ClusterPoll) -> list[Finding]:
     """Warn if the stored results of completed work approach their limits.
 
     Older nodes do not report their limits.
@@ -346,7 +346,7 @@ def _check_done_records(poll: Round) -> list[Finding]:
     return [Finding("done records", "warning", (), seen, advice)]
 
 
-def _check_settings(poll: Round) -> list[Finding]:
+def _check_settings(poll: ClusterPoll) -> list[Finding]:
     findings = []
     names = sorted({name for report in poll.reports for name in report.raw["settings"]})
     for name in names:
@@ -388,7 +388,7 @@ def _clock_rate_bounds(first: NodeReport, second: NodeReport) -> tuple[float, fl
     return advanced / longest, advanced / shortest
 
 
-def _check_clock_drift(first: Round, second: Round) -> list[Finding]:
+def _check_clock_drift(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
     before, after = first.by_node, second.by_node
     pairs = {
         name: (before[name], after[name])
@@ -422,7 +422,7 @@ def _check_clock_drift(first: Round, second: Round) -> list[Finding]:
     return [Finding("clocks", "ok", tuple(pairs), seen)]
 
 
-def _check_certificates(poll: Round, now_ms: int) -> list[Finding]:
+def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
     findings, seen_any = [], False
     for report in poll.reports:
         for certificate in report.raw["certificates"]:
@@ -446,7 +446,7 @@ def _check_certificates(poll: Round, now_ms: int) -> list[Finding]:
     return [Finding("certificates", "ok", _node_names(poll), seen)]
 
 
-def _check_stability(first: Round, second: Round) -> list[Finding]:
+def _check_stability(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
     """Report leader changes and process stalls that occurred between two polls."""
     findings = []
     before = first.by_node
@@ -465,11 +465,11 @@ def _check_stability(first: Round, second: Round) -> list[Finding]:
     return findings
 
 
-def _node_names(poll: Round) -> tuple[str, ...]:
+def _node_names(poll: ClusterPoll) -> tuple[str, ...]:
     return tuple(report.node for report in poll.reports)
 
 
-_CHECKS: Final[Sequence[Callable[[Round], list[Finding]]]] = (
+_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_cluster_id,
     _check_data_directories,
     _check_leader,

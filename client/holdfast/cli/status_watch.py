@@ -16,9 +16,9 @@ from rich.table import Table
 from rich.text import Text
 
 import holdfast
+from holdfast.cli.cluster_poll import collect_reports, has_quorum
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.output import create_console, create_table, print_json, print_line
-from holdfast.cli.rounds import collect_reports, has_quorum
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
 

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from holdfast.connection import credentials
-from holdfast.connection.attempts import NotSent
+from holdfast.connection.transport import NotSent
 from holdfast.reading.certificate_dates import not_after_ms
 
 _NO_SUCH_NAME: Final = {
@@ -28,7 +28,7 @@ _NO_SUCH_NAME: Final = {
 _NOT_TLS_REASONS: Final = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons for a peer that does not speak TLS; the second appears from version 3.2."""
 
-UNREACHED: Final = (
+CONNECT_ERRORS: Final = (
     aiohttp.ClientConnectorError,
     aiohttp.ConnectionTimeoutError,
     aiohttp.InvalidURL,
@@ -36,7 +36,7 @@ UNREACHED: Final = (
 """The aiohttp errors that occur before any byte of a request is sent."""
 
 
-def not_sent(endpoint: str, error: Exception) -> NotSent:
+def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
     """Convert an aiohttp connection error to a `NotSent` that says whether a retry may help."""
     if isinstance(error, aiohttp.InvalidURL):
         return NotSent(f"{endpoint} is not an address; use http://host:port", is_lasting=True)

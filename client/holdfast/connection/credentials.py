@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from holdfast.protocol.bearer import why_no_bearer
+from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading import pem_files, small_files, spelling
-from holdfast.reading.pem_files import PemError, reason_of
-from holdfast.reading.small_files import one_of, variable
+from holdfast.reading.pem_files import PemError, describe_ssl_error
+from holdfast.reading.small_files import choose_value_or_file, read_env_variable
 from holdfast.reading.text_encoding import NotText
 
 if TYPE_CHECKING:
@@ -104,20 +104,20 @@ def tls_context(
     """
     if key_file is not None and certificate_file is None:
         raise ValueError("a TLS key file was given without a certificate file; pass both")
-    trusted = None if ca_file is None else small_files.path_of(str(ca_file))
+    trusted = None if ca_file is None else small_files.expand_path(str(ca_file))
     try:
-        authorities = None if trusted is None else pem_files.blocks(trusted)
+        authorities = None if trusted is None else pem_files.read_pem_blocks(trusted)
         context = ssl.create_default_context(cadata=authorities)
     except (OSError, ValueError) as error:
-        reason = error.detail if isinstance(error, PemError) else reason_of(error)
+        reason = error.detail if isinstance(error, PemError) else describe_ssl_error(error)
         raise ValueError(f"{str(trusted)!r} is not a valid CA certificate file: {reason}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if certificate_file is not None:
-        certificate = small_files.path_of(str(certificate_file))
-        key = certificate if key_file is None else small_files.path_of(str(key_file))
+        certificate = small_files.expand_path(str(certificate_file))
+        key = certificate if key_file is None else small_files.expand_path(str(key_file))
         try:
             for path in (certificate, key):
-                pem_files.blocks(path)
+                pem_files.read_pem_blocks(path)
             pem_files.load_chain(context, certificate, key)
         except PemError as error:
             detail = f"{str(certificate)!r} with the key {str(key)!r} cannot be used: {error}"
@@ -127,7 +127,7 @@ def tls_context(
     return context
 
 
-def credentials_of(
+def build_credentials(
     *,
     token: str | None = None,
     token_file: str | Path | None = None,
@@ -137,12 +137,14 @@ def credentials_of(
 ) -> Credentials:
     """Load credentials from a token and files, all optional; raise `ValueError` if one is invalid."""
     try:
-        token, token_path = one_of(token, None if token_file is None else str(token_file))
+        token, token_path = choose_value_or_file(
+            token, None if token_file is None else str(token_file)
+        )
     except ValueError:
         detail = f"{ENV_BEARER} and a file with a bearer token are both given; give one"
         raise ValueError(detail) from None
     if token_path is not None:
-        token = _read_token(small_files.path_of(token_path))
+        token = _read_token(small_files.expand_path(token_path))
     elif token is not None:
         token = _validate_token(token)
     if (ca_file, certificate_file, key_file) == (None, None, None):
@@ -166,36 +168,36 @@ def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
     Raises:
         ValueError: The token or a file is invalid, or both token variables are set.
     """
-    return credentials_of(
+    return build_credentials(
         token=environ.get(ENV_BEARER),
-        token_file=variable(environ, ENV_BEARER_FILE),
-        ca_file=variable(environ, ENV_CA_FILE),
-        certificate_file=variable(environ, ENV_CERTIFICATE_FILE),
-        key_file=variable(environ, ENV_KEY_FILE),
+        token_file=read_env_variable(environ, ENV_BEARER_FILE),
+        ca_file=read_env_variable(environ, ENV_CA_FILE),
+        certificate_file=read_env_variable(environ, ENV_CERTIFICATE_FILE),
+        key_file=read_env_variable(environ, ENV_KEY_FILE),
     )
 
 
-def bearer_token(data: bytes) -> str:
+def parse_bearer_token(data: bytes) -> str:
     """Extract a bearer token from file contents, ignoring surrounding whitespace and a byte-order mark.
 
     The `ValueError` for an invalid token never contains the token.
     """
     try:
-        return _validate_token(small_files.secret_value(data).decode("utf-8", "surrogateescape"))
+        return _validate_token(small_files.strip_secret(data).decode("utf-8", "surrogateescape"))
     except NotText as error:
         raise ValueError(f"the bearer token {error}") from None
 
 
 def _read_token(path: Path) -> str:
     try:
-        return bearer_token(small_files.read_bytes(path, BEARER_BYTES_MAX))
+        return parse_bearer_token(small_files.read_bytes(path, BEARER_BYTES_MAX))
     except (OSError, ValueError) as error:
-        raise ValueError(f"{str(path)!r} cannot be read: {reason_of(error)}") from None
+        raise ValueError(f"{str(path)!r} cannot be read: {describe_ssl_error(error)}") from None
 
 
 def _validate_token(token: str) -> str:
     """Return the trimmed bearer token, or raise a `ValueError` that does not reveal it."""
-    token = spelling.trimmed(token)
-    if (reason := why_no_bearer(token)) is not None:
+    token = spelling.strip_invisible(token)
+    if (reason := find_bearer_token_error(token)) is not None:
         raise ValueError(f"the bearer token {reason}")
     return token

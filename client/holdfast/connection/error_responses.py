@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.connection.attempts import (
-    Answer,
+from holdfast.connection.transport import (
+    Response,
 )
 from holdfast.errors import (
     BadRequest,
@@ -17,9 +17,9 @@ from holdfast.errors import (
     PayloadMismatch,
     Refused,
 )
-from holdfast.keys import named
+from holdfast.keys import describe_keys
 from holdfast.results.locks import MS_PER_SECOND
-from holdfast.results.refusals import why_not
+from holdfast.results.refusals import build_acquire_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 
 
-def error_status(response: Answer) -> int:
+def error_status(response: Response) -> int:
     """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
     return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
 
 
-def error_from_response(response: Answer, keys: tuple[str, ...] = ()) -> HoldfastError:
+def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> HoldfastError:
     """Build the exception that corresponds to a definite error response."""
     body: Any = response.body
     code = response.code or ""
     detail = str(body.get("detail") or body.get("title") or "refused")
-    if (other := why_not(code, body, keys)) is not None:
+    if (other := build_acquire_error(code, body, keys)) is not None:
         return other
     message = f"{code}: {detail}"
     status = error_status(response)
@@ -46,7 +46,7 @@ def error_from_response(response: Answer, keys: tuple[str, ...] = ()) -> Holdfas
         field = body.get("field")
         return BadRequest(message, code=code, detail=detail, status=status, field=field)
     if code == wire.Code.PAYLOAD_MISMATCH:
-        message = f"{named(keys[:1])} was first used with different arguments; a new request needs its own key"
+        message = f"{describe_keys(keys[:1])} was first used with different arguments; a new request needs its own key"
         return PayloadMismatch(message, code=code, detail=detail, status=status)
     if status in (401, 403):
         return NotAllowed(message, code=code, detail=detail, status=status)

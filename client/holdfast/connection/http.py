@@ -15,15 +15,19 @@ import aiohttp
 import msgpack
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer
-from holdfast.connection.attempts import NoAnswer as NoAnswer
-from holdfast.connection.attempts import NotSent as NotSent
-from holdfast.connection.attempts import Steering as Steering
-from holdfast.connection.attempts import Transport as Transport
-from holdfast.connection.connect_errors import UNREACHED, classify_probe_error, not_sent
+from holdfast.connection.connect_errors import (
+    CONNECT_ERRORS,
+    classify_connect_error,
+    classify_probe_error,
+)
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
+from holdfast.connection.transport import (
+    NoResponse,
+    NotSent,
+    Response,
+)
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
@@ -32,7 +36,7 @@ from holdfast.protocol.routes import PATHS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from holdfast.connection.attempts import ByteStream, EventFeed
+    from holdfast.connection.transport import ByteStream, EventFeed
     from holdfast.runtime.clock import Clock
 
 Encoding = Literal["json", "msgpack"]
@@ -127,7 +131,7 @@ class HttpTransport:
         if token is not None:
             self.headers["Authorization"] = f"Bearer {token}"
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
         session = self._session(_POOL_BY_REQUEST.get(type(request), PoolKind.CONTROL))
         if endpoint not in self._probed:
@@ -153,7 +157,7 @@ class HttpTransport:
                 body = decode_body(response.content_type, raw)
                 return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            if not isinstance(error, (*UNREACHED, TimeoutError)):
+            if not isinstance(error, (*CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _attempt_error(endpoint, error, seconds) from error
 
@@ -172,8 +176,8 @@ class HttpTransport:
                     session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
                 ):
                     await _read_body(response, RESPONSE_BYTES_MAX)
-            except UNREACHED as error:
-                raise not_sent(endpoint, error) from error
+            except CONNECT_ERRORS as error:
+                raise classify_connect_error(endpoint, error) from error
             except TimeoutError as error:
                 raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
             except (aiohttp.ClientError, OSError, ValueError) as error:
@@ -266,9 +270,9 @@ class HttpStream:
             async with self._clock.timeout(seconds):
                 return await self._response.content.readany()
         except TimeoutError as error:
-            raise NoAnswer(f"the node sent no data for {seconds:.3g} s") from error
+            raise NoResponse(f"the node sent no data for {seconds:.3g} s") from error
         except (aiohttp.ClientError, OSError) as error:
-            raise NoAnswer(f"the stream broke: {type(error).__name__}: {error}") from error
+            raise NoResponse(f"the stream broke: {type(error).__name__}: {error}") from error
 
     def close(self) -> None:
         """Close the connection of the HTTP response."""
@@ -277,20 +281,20 @@ class HttpStream:
 
 def response_from_http(
     status: int, body: Mapping[str, Any], sent_at: float, endpoint: str
-) -> Answer:
+) -> Response:
     """Convert an HTTP status and body to a `Response`. An error keeps its status for `Refused.status`."""
     if status < 300:
-        return Answer(body, sent_at, endpoint)
+        return Response(body, sent_at, endpoint)
     code = str(body.get("code", f"http_{status}"))
-    return Answer({**body, "status": status}, sent_at, endpoint, code)
+    return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
-def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoAnswer:
-    if isinstance(error, UNREACHED):
-        return not_sent(endpoint, error)
+def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
+    if isinstance(error, CONNECT_ERRORS):
+        return classify_connect_error(endpoint, error)
     if isinstance(error, TimeoutError):
-        return NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s")
-    return NoAnswer(f"{endpoint}: {type(error).__name__}: {error}")
+        return NoResponse(f"{endpoint} did not respond within {seconds:.3g} s")
+    return NoResponse(f"{endpoint}: {type(error).__name__}: {error}")
 
 
 def encode_body(encoding: Encoding, body: Mapping[str, Any]) -> bytes:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.attempts import NotSent
+from holdfast.connection.transport import NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -48,7 +48,7 @@ class LeaderTracker:
         self._not_before = 0.0
         self._switch_task: asyncio.Task[None] | None = None
 
-    def steer(self, endpoints: Endpoints) -> None:
+    def track_leader(self, endpoints: Endpoints) -> None:
         """Start redirecting `endpoints` to the leader."""
         self._endpoints = endpoints
         endpoints.on_overloaded = self._switch_if_needed

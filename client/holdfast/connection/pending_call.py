@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from holdfast.connection.attempts import Answer, FailedAttempt, NoAnswer
-from holdfast.connection.stream_frames import answer_of
+from holdfast.connection.stream_frames import decode_response
+from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
 from holdfast.results.closed import Checkpoint
@@ -19,8 +19,8 @@ from holdfast.results.granted import Granted
 from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
-    from holdfast.connection.attempts import NotSent
     from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import NotSent
 
 
 class CallConnection(Protocol):
@@ -30,11 +30,11 @@ class CallConnection(Protocol):
     def endpoint(self) -> str:
         """The address of the connected node."""
 
-    def forget(self, sent: Sent) -> None:
+    def forget(self, sent: PendingCall) -> None:
         """Abandon a pending call, and drop its request if it is still unsent."""
 
 
-class Sent(msgspec.Struct, eq=False):
+class PendingCall(msgspec.Struct, eq=False):
     """A request on a stream that awaits its response.
 
     Await `future` and decode its result with `outcome`; call `forget` if cancelled. This is a `Struct` because a Python
@@ -45,7 +45,7 @@ class Sent(msgspec.Struct, eq=False):
     number: int
     sent_at: float
     give_up_at: float
-    future: asyncio.Future[Entry | NotSent | NoAnswer] = msgspec.field(
+    future: asyncio.Future[Entry | NotSent | NoResponse] = msgspec.field(
         default_factory=asyncio.Future
     )
     is_wait: bool = False
@@ -57,21 +57,21 @@ class Sent(msgspec.Struct, eq=False):
         return self.connection.endpoint
 
     def outcome(
-        self, result: Entry | NotSent | NoAnswer, request: Request | None = None
-    ) -> Answer | FailedAttempt:
+        self, result: Entry | NotSent | NoResponse, request: Request | None = None
+    ) -> Response | FailedAttempt:
         """Decode the future's result into a response or a failed attempt. Grants and opened sessions need `request`."""
         endpoint = self.endpoint
         if not isinstance(result, list):
             self.forget()
             return FailedAttempt(endpoint, result)
         try:
-            return answer_of(result, request, self.sent_at, endpoint)
+            return decode_response(result, request, self.sent_at, endpoint)
         except (AttributeError, ValueError, LookupError, TypeError) as error:
             return self._decode_failure(error)
 
     def decode_grant(
-        self, result: Entry | NotSent | NoAnswer, key: str
-    ) -> Granted | Answer | FailedAttempt:
+        self, result: Entry | NotSent | NoResponse, key: str
+    ) -> Granted | Response | FailedAttempt:
         """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
         if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
             return self.outcome(result)
@@ -97,14 +97,14 @@ class Sent(msgspec.Struct, eq=False):
             return self._decode_failure(error)
 
     def _decode_failure(self, error: Exception) -> FailedAttempt:
-        unreadable = NoAnswer(f"{self.endpoint} sent a response that cannot be read")
+        unreadable = NoResponse(f"{self.endpoint} sent a response that cannot be read")
         unreadable.__cause__ = error
         return FailedAttempt(self.endpoint, unreadable)
 
     def stop(self) -> None:
         """Wake the waiting caller with `NoResponse`."""
         if not self.future.done():
-            self.future.set_result(NoAnswer("the session ended while waiting for the lock"))
+            self.future.set_result(NoResponse("the session ended while waiting for the lock"))
 
     def forget(self) -> None:
         """Abandon this call, and drop its request if it is still unsent."""

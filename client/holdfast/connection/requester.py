@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast import wire
 from holdfast.connection import retry
-from holdfast.connection.attempts import (
-    Answer,
+from holdfast.connection.error_responses import error_status
+from holdfast.connection.retry import FailureKind
+from holdfast.connection.transport import (
     FailedAttempt,
-    NoAnswer,
+    NoResponse,
     NotSent,
+    Response,
     ResponseTimeout,
     Transport,
 )
-from holdfast.connection.error_responses import error_status
-from holdfast.connection.retry import FailureKind
 from holdfast.errors import (
     UnknownOutcome,
     Unreachable,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from holdfast.connection.endpoints import Endpoints
-    from holdfast.connection.pending_call import Sent
+    from holdfast.connection.pending_call import PendingCall
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
     from holdfast.runtime.clock import Clock
@@ -81,7 +81,7 @@ class RetryState:
 class FinalResponse:
     """The definite response to a request, and whether an earlier attempt may have taken effect."""
 
-    response: Answer
+    response: Response
     may_have_acted: bool
 
 
@@ -100,7 +100,7 @@ class Requester:
     settle: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
-    def send(self, entry: Entry, seconds: float) -> Sent | None:
+    def send(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
 
         Returns None if no stream can take it now. In that case, or if the attempt fails, call `request` or
@@ -112,7 +112,7 @@ class Requester:
         connection = None if streams is None else streams.get(self.endpoints.current)
         return None if connection is None else connection.send(entry, seconds)
 
-    async def ask(
+    async def request(
         self,
         request: Request,
         *,
@@ -120,7 +120,7 @@ class Requester:
         attempt_seconds: float = ATTEMPT_SECONDS,
         on_failure: Callable[[str], object] = lambda _: None,
         ended: asyncio.Future[str] | None = None,
-        first: Answer | FailedAttempt | None = None,
+        first: Response | FailedAttempt | None = None,
     ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
@@ -148,7 +148,7 @@ class Requester:
                     if isinstance(tried, FailedAttempt):
                         raise tried.error
                     response = tried
-            except (NotSent, NoAnswer) as error:
+            except (NotSent, NoResponse) as error:
                 outcome = _classify_transport_error(error)
             else:
                 self.has_responded = True
@@ -170,7 +170,7 @@ class Requester:
         wait_until: float,
         request_timeout: float,
         ended: asyncio.Future[str],
-        first: Answer | FailedAttempt | None = None,
+        first: Response | FailedAttempt | None = None,
     ) -> FinalResponse | None:
         """Send an acquire that waits in the queue, and resend it before each attempt's wait expires.
 
@@ -180,7 +180,7 @@ class Requester:
         """
         give_up_at = wait_until + request_timeout
         state = RetryState()
-        pending: list[asyncio.Task[Answer | _RetryableFailure]] = []
+        pending: list[asyncio.Task[Response | _RetryableFailure]] = []
         endpoint = self.endpoints.current
         try:
             while True:
@@ -202,7 +202,7 @@ class Requester:
                     endpoint, outcome, first = first.endpoint, _classify_first_attempt(first), None
                 if ended.done():
                     return None
-                if isinstance(outcome, Answer):
+                if isinstance(outcome, Response):
                     return FinalResponse(outcome, state.may_have_acted)
                 if outcome is None:  # no response yet, which is normal while waiting
                     state.may_have_acted = True
@@ -219,11 +219,11 @@ class Requester:
 
     async def _wait_for_outcome(
         self,
-        pending: list[asyncio.Task[Answer | _RetryableFailure]],
-        newest: asyncio.Task[Answer | _RetryableFailure],
+        pending: list[asyncio.Task[Response | _RetryableFailure]],
+        newest: asyncio.Task[Response | _RetryableFailure],
         resend_at: float,
         ended: asyncio.Future[str],
-    ) -> Answer | _RetryableFailure | None:
+    ) -> Response | _RetryableFailure | None:
         """Return the first definite response of any attempt, the failure of the newest attempt, or None at `resend_at`."""
         timer = asyncio.create_task(self.clock.sleep_until(resend_at))
         try:
@@ -233,7 +233,7 @@ class Requester:
                 for task in [each for each in pending if each.done()]:
                     outcome = task.result()
                     pending.remove(task)
-                    if isinstance(outcome, Answer) or task is newest:
+                    if isinstance(outcome, Response) or task is newest:
                         return outcome
                 if timer.done() or ended.done():
                     return None
@@ -242,10 +242,10 @@ class Requester:
 
     async def _attempt(
         self, endpoint: str, request: Request, seconds: float
-    ) -> Answer | _RetryableFailure:
+    ) -> Response | _RetryableFailure:
         try:
             response = await self.transport.attempt(endpoint, request, seconds=seconds)
-        except (NotSent, NoAnswer) as error:
+        except (NotSent, NoResponse) as error:
             return _classify_transport_error(error)
         return (
             response
@@ -310,7 +310,7 @@ class _RetryableFailure:
     unsent: NotSent | None = None
 
 
-def _classify_first_attempt(first: Answer | FailedAttempt) -> Answer | _RetryableFailure | None:
+def _classify_first_attempt(first: Response | FailedAttempt) -> Response | _RetryableFailure | None:
     """Classify the fast-path attempt of a waiting acquire; return None if it merely timed out."""
     if isinstance(first, FailedAttempt):
         return (
@@ -321,15 +321,15 @@ def _classify_first_attempt(first: Answer | FailedAttempt) -> Answer | _Retryabl
     return first if first.code is None else _retryable_failure(first.endpoint, first) or first
 
 
-def _classify_transport_error(error: NotSent | NoAnswer) -> _RetryableFailure:
-    if isinstance(error, NoAnswer):
+def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
+    if isinstance(error, NoResponse):
         return _RetryableFailure(FailureKind.UNKNOWN, str(error))
     return _RetryableFailure(
         FailureKind.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error
     )
 
 
-def _retryable_failure(endpoint: str, response: Answer) -> _RetryableFailure | None:
+def _retryable_failure(endpoint: str, response: Response) -> _RetryableFailure | None:
     """Return the failure to retry for an error response, or None if the response is definite."""
     code = response.code
     message = f"{endpoint}: {code}: {response.body.get('detail', '')}"
@@ -364,12 +364,12 @@ def _give_up(state: RetryState) -> NoReturn:
         raise (
             Unreachable(state.last_error)
             if state.unsent is None
-            else unreachable(state.unsent, state.others)
+            else unreachable_error(state.unsent, state.others)
         )
     raise Unreachable(f"no node accepted the request before the timeout ({message})")
 
 
-def unreachable(error: NotSent, others: int = 0) -> Unreachable:
+def unreachable_error(error: NotSent, others: int = 0) -> Unreachable:
     """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
     where = f" (nor can the other {others})" if others else ""
     message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))

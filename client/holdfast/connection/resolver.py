@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from holdfast.runtime.threads import NAMES
+from holdfast.runtime.threads import DNS_EXECUTOR
 
 DNS_TIMEOUT_SECONDS: Final = 1.5
 """The DNS timeout of one attempt; shorter than the connect timeout, so that the error blames DNS."""
@@ -32,7 +32,7 @@ class Resolver(AbstractResolver):
         lookup = self._lookups.get(query)
         if lookup is None:
             lookup = asyncio.get_running_loop().run_in_executor(
-                NAMES, _resolve_blocking, host, port, int(family)
+                DNS_EXECUTOR, _resolve_blocking, host, port, int(family)
             )
             self._lookups[query] = lookup
             lookup.add_done_callback(lambda done: self._on_lookup_done(query, done))

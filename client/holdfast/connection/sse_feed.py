@@ -9,14 +9,14 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.connection.attempts import NoAnswer
 from holdfast.connection.sse import MalformedEventStream, SseParser
+from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
-from holdfast.results.records import record_of
+from holdfast.results.records import parse_event_record
 
 if TYPE_CHECKING:
-    from holdfast.connection.attempts import ByteStream
     from holdfast.connection.sse import SseEvent
+    from holdfast.connection.transport import ByteStream
     from holdfast.results.records import Record
 
 
@@ -53,11 +53,11 @@ class SseFeed:
             raise self._error
         chunk = await self._stream.read(seconds)
         if not chunk:
-            raise NoAnswer("the node ended the stream")
+            raise NoResponse("the node ended the stream")
         try:
             frames = self._parser.feed(chunk)
         except MalformedEventStream as error:
-            raise NoAnswer(str(error)) from error
+            raise NoResponse(str(error)) from error
         for frame in frames:
             self._handle_event(frame)
 
@@ -69,7 +69,7 @@ class SseFeed:
             elif frame.event == "at":
                 self.revision = self._received_revision = int(data["revision"])
             else:
-                self._records.append(record_of(data))
+                self._records.append(parse_event_record(data))
         if frame.id is not None and frame.id.isdecimal():
             self._received_revision = int(frame.id)
 
@@ -80,4 +80,4 @@ def _error_from_gone_event(gone: dict[str, Any]) -> Exception:
     if gone.get("reason") == wire.Code.NO_LONGER_KEPT:
         first_revision = int(gone.get("first_revision") or 0)
         return NoLongerKept(detail, detail=detail, first_revision=first_revision)
-    return NoAnswer(f"the node ended the stream: {detail}")
+    return NoResponse(f"the node ended the stream: {detail}")

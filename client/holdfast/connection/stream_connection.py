@@ -20,9 +20,15 @@ import msgpack
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, FailedAttempt, NoAnswer, NotSent, ResponseTimeout
 from holdfast.connection.outbox import Outbox, pack_array
-from holdfast.connection.pending_call import Sent
+from holdfast.connection.pending_call import PendingCall
+from holdfast.connection.transport import (
+    FailedAttempt,
+    NoResponse,
+    NotSent,
+    Response,
+    ResponseTimeout,
+)
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_wire import ACQUIRE, RENEW
@@ -78,7 +84,7 @@ class StreamConnection:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self._pack: Callable[[Entry], bytes] = msgspec.msgpack.Encoder().encode
         self._numbers = itertools.count(1)
-        self._pending: dict[int, Sent] = {}
+        self._pending: dict[int, PendingCall] = {}
         self._outbox = Outbox(self._pending, self._refuse_oversized)
         self._waiting = self._outbox.waiting
         self._listeners: dict[int, weakref.ref[WatchListener] | None] = {}
@@ -104,7 +110,7 @@ class StreamConnection:
         try:
             message = await socket.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
-                raise NoAnswer("the stream closed before the node's hello message")
+                raise NoResponse("the stream closed before the node's hello message")
             self._handle_hello(message.data)
         except BaseException:
             await socket.close()
@@ -114,7 +120,7 @@ class StreamConnection:
             self.loop.create_task(self._write_frames(), name="holdfast: stream, writing"),
         ]
 
-    async def ask(self, entry: Entry, request: Request, seconds: float) -> Answer:
+    async def request(self, entry: Entry, request: Request, seconds: float) -> Response:
         """Send a request's entry and return its response within `seconds`, waiting for a window slot if necessary.
 
         Raises `NotSent` or `NoResponse`. Values that MessagePack cannot encode raise `ValueError`, `TypeError` or
@@ -137,7 +143,7 @@ class StreamConnection:
             raise outcome.error
         return outcome
 
-    def send(self, entry: Entry, seconds: float, *, has_slot: bool = False) -> Sent | None:
+    def send(self, entry: Entry, seconds: float, *, has_slot: bool = False) -> PendingCall | None:
         """Queue a request without waiting; return None if the window is full or the connection is closed.
 
         `has_slot` means that the caller has already waited for a window slot.
@@ -150,7 +156,9 @@ class StreamConnection:
         # Encode each request separately, so that an encoding error affects only its own caller.
         self._waiting[number] = self._pack(entry)
         give_up_at = sent_at + seconds
-        sent = pending[number] = Sent(self, number, sent_at, give_up_at, self.loop.create_future())
+        sent = pending[number] = PendingCall(
+            self, number, sent_at, give_up_at, self.loop.create_future()
+        )
         kind = entry[0]
         if kind == ACQUIRE:
             if entry[5]:
@@ -166,7 +174,7 @@ class StreamConnection:
             self._set_timer(give_up_at)
         return sent
 
-    def forget(self, sent: Sent) -> None:
+    def forget(self, sent: PendingCall) -> None:
         """Abandon a pending call and free its window slot."""
         self._pending.pop(sent.number, None)
         self._outbox.withdraw(sent.number)
@@ -412,7 +420,7 @@ class StreamConnection:
         for number, each in self._pending.items():
             if not each.future.done():
                 is_unsent = self._outbox.withdraw(number)
-                each.future.set_result(NotSent(text) if is_unsent else NoAnswer(text))
+                each.future.set_result(NotSent(text) if is_unsent else NoResponse(text))
         for reference in self._listeners.values():
             if reference is not None and (listener := reference()) is not None:
                 listener.on_message(None)

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from holdfast.connection.attempts import NoAnswer
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.stream_frames import answer_of
+from holdfast.connection.stream_frames import decode_response
+from holdfast.connection.transport import NoResponse
 from holdfast.protocol import stream_wire
-from holdfast.results.records import record_of
+from holdfast.results.records import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.stream_connection import StreamConnection
@@ -62,9 +62,9 @@ class StreamFeed:
         self.revision = self._received_revision
         self._consumed += len(events)
         try:
-            return [record_of(each) for each in events]
+            return [parse_event_record(each) for each in events]
         except (ValueError, LookupError, TypeError) as error:
-            raise NoAnswer(f"{self._endpoint} sent an event that cannot be read") from error
+            raise NoResponse(f"{self._endpoint} sent an event that cannot be read") from error
 
     def close(self) -> None:
         """Cancel the watch on the node, leaving the connection open."""
@@ -73,14 +73,14 @@ class StreamFeed:
     def on_message(self, entry: Entry | None) -> None:
         """Handle a message for this watch, or None when the connection has closed."""
         if entry is None:
-            self._error = NoAnswer(f"the stream to {self._endpoint} ended")
+            self._error = NoResponse(f"the stream to {self._endpoint} ended")
         elif entry[0] == stream_wire.WATCH:
             self.revision = self._received_revision = int(entry[2])
         elif entry[0] == stream_wire.EVENTS:
             self._events += entry[2]
             self._received_revision = int(entry[3])
         elif entry[0] == stream_wire.REFUSED:
-            response = answer_of(entry, None, self._clock.now(), self._endpoint)
+            response = decode_response(entry, None, self._clock.now(), self._endpoint)
             self._error = error_from_response(response)
         self._message_arrived.set()
 
@@ -94,7 +94,7 @@ class StreamFeed:
                     await self._message_arrived.wait()
         except TimeoutError as error:
             self._connection.close_if_silent_since(since)
-            raise NoAnswer(
+            raise NoResponse(
                 f"{self._endpoint} sent no event or heartbeat for {seconds:.3g} s"
             ) from error
         if self._error is not None:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import fields
 
-from holdfast.connection.attempts import Answer
 from holdfast.connection.http import response_from_http
+from holdfast.connection.transport import Response
 from holdfast.protocol import bodies, stream_wire
 from holdfast.protocol.requests import CloseBody, RenewBody, Request
 
@@ -48,7 +48,7 @@ The last field is sent only when it is set, because older nodes reject the longe
 """
 
 
-def entry_of(request: Request) -> Entry | None:
+def encode_request(request: Request) -> Entry | None:
     """Return the stream entry `[kind, 0, ...]` for a request, or None if the request needs plain HTTP.
 
     The connection replaces the 0 with the call number.
@@ -84,14 +84,16 @@ def _unencoded_fields(request_type: type[Request]) -> list[tuple[str, object]]:
     return [(each.name, each.default) for each in fields(request_type) if each.name not in encoded]
 
 
-def answer_of(entry: Entry, request: Request | None, sent_at: float, endpoint: str) -> Answer:
+def decode_response(
+    entry: Entry, request: Request | None, sent_at: float, endpoint: str
+) -> Response:
     """Convert a stream entry to the response that the same request would get over HTTP.
 
     A malformed entry raises `ValueError`, `LookupError`, `TypeError` or `AttributeError`.
     """
     if entry[0] == stream_wire.REFUSED:
         return response_from_http(int(entry[2]), dict(entry[3]), sent_at, endpoint)
-    return Answer(_RESPONSE_DECODERS[entry[0]](entry, request), sent_at, endpoint)
+    return Response(_RESPONSE_DECODERS[entry[0]](entry, request), sent_at, endpoint)
 
 
 def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any]:

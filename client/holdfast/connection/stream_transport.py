@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
-from holdfast.connection.attempts import EventFeed, NoAnswer, NotSent
-from holdfast.connection.connect_errors import UNREACHED, not_sent
+from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
 from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.stream_connection import StreamConnection
 from holdfast.connection.stream_feed import StreamFeed
-from holdfast.connection.stream_frames import entry_of
+from holdfast.connection.stream_frames import encode_request
+from holdfast.connection.transport import EventFeed, NoResponse, NotSent
 from holdfast.errors import ClientClosed
 from holdfast.protocol import stream_wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from holdfast.connection.attempts import Answer, ByteStream
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.http import HttpTransport
     from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import ByteStream, Response
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
 
@@ -63,29 +63,29 @@ class StreamTransport:
 
     def attempt(
         self, endpoint: str, request: Request, *, seconds: float
-    ) -> Coroutine[Any, Any, Answer]:
+    ) -> Coroutine[Any, Any, Response]:
         """Send one request over the stream if possible, and otherwise over HTTP.
 
         Returning the connection's own coroutine saves a stack frame for each request.
         """
-        entry = entry_of(request)
+        entry = encode_request(request)
         if entry is None:
             return self._plain.attempt(endpoint, request, seconds=seconds)
         connection = self.connections.get(endpoint)
         if connection is None:
             return self._connect_and_attempt(endpoint, request, entry, seconds)
-        return connection.ask(entry, request, seconds)
+        return connection.request(entry, request, seconds)
 
     async def _connect_and_attempt(
         self, endpoint: str, request: Request, entry: Entry, seconds: float
-    ) -> Answer:
+    ) -> Response:
         """Open a stream to the endpoint and send one request, falling back to HTTP."""
         give_up_at = self._clock.now() + seconds
         connection = await self._open_connection(endpoint, seconds)
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
             return await self._plain.attempt(endpoint, request, seconds=seconds)
-        return await connection.ask(entry, request, seconds)
+        return await connection.request(entry, request, seconds)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log over HTTP."""
@@ -104,17 +104,19 @@ class StreamTransport:
         await feed.begin(prefix, after, seconds)
         return feed
 
-    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
         """Register a callback for pushed notifications about a session."""
         self._push_callbacks[session] = callback
 
-    def tell_no_more(self, session: str) -> None:
+    def unsubscribe_session(self, session: str) -> None:
         """Remove the push callback of a session."""
         self._push_callbacks.pop(session, None)
 
-    def steer(self, endpoints: Endpoints) -> None:
+    def track_leader(self, endpoints: Endpoints) -> None:
         """Start redirecting `endpoints` to the leader that the nodes report."""
-        self._leader_tracker.steer(endpoints)
+        self._leader_tracker.track_leader(endpoints)
 
     async def aclose(self) -> None:
         """Close all streams and HTTP connections."""
@@ -208,13 +210,13 @@ class StreamTransport:
                 )
                 await connection.start()
                 return connection
-        except UNREACHED as error:
-            raise not_sent(endpoint, error) from error
+        except CONNECT_ERRORS as error:
+            raise classify_connect_error(endpoint, error) from error
         except TimeoutError:
             # Either the host is down or a proxy swallowed the upgrade. An HTTP request distinguishes the two.
             log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
             return RETRY_AFTER_REFUSAL_SECONDS
-        except (aiohttp.ClientError, OSError, ValueError, NoAnswer) as error:
+        except (aiohttp.ClientError, OSError, ValueError, NoResponse) as error:
             log.info("cannot open a stream to %s (%s); falling back to plain HTTP", endpoint, error)
             is_refused = isinstance(error, ValueError) or (
                 isinstance(error, aiohttp.WSServerHandshakeError) and error.status < 500

@@ -36,7 +36,7 @@ import holdfast
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
 from holdfast.contrib._intercept import intercept
-from holdfast.decorator import Keys, current_grant, running_grant, runs_later
+from holdfast.decorator import KeyTemplates, current_grant, is_coroutine_or_generator, running_grant
 from holdfast.exits import is_failure
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_usage
 
@@ -148,7 +148,7 @@ class _GuardedTask(_Task):
         """Reject a function whose body would run after the release."""
         super().on_bound(app)
         cls._install_hooks()  # `task_annotations` may have replaced the methods
-        if runs_later(cls.run):
+        if is_coroutine_or_generator(cls.run):
             raise TypeError(
                 f"the task {cls.name} is a coroutine or a generator, so its body would run outside the lock; use a plain function"
             )
@@ -275,7 +275,7 @@ class LockedTask(_GuardedTask):
             raise ImproperlyConfigured(f"the task {cls.name} has a `once` key; use base=OnceTask")
         if cls.lock is None:
             raise ImproperlyConfigured(f"the task {cls.name} has no `lock`; set a key template")
-        Keys(cls.run, cls.lock)
+        KeyTemplates(cls.run, cls.lock)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the body under its lock. Outside a worker, raise where a worker would requeue the task."""
@@ -303,8 +303,8 @@ class LockedTask(_GuardedTask):
             raise
 
     @functools.cached_property
-    def _keys(self) -> Keys:
-        return Keys(self.run, self.lock or ())
+    def _keys(self) -> KeyTemplates:
+        return KeyTemplates(self.run, self.lock or ())
 
     def _run_locked(self, body: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         states = self._call_states()

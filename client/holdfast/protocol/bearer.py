@@ -8,7 +8,7 @@ BEARER_BYTES_MAX: Final = 512
 """The maximum length of a bearer token in bytes. Generated tokens have 52."""
 
 
-def why_no_bearer(token: str) -> str | None:
+def find_bearer_token_error(token: str) -> str | None:
     """Return why a bearer token is malformed, as a phrase to follow "the bearer token", or None."""
     if not token.strip():
         return "is empty"

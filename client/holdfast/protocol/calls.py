@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.protocol import bodies, operations, views
-from holdfast.protocol.problems import Problem, of_refusal
+from holdfast.protocol.problems import Problem, problem_from_refusal
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
 from holdfast.table.outcomes import (
@@ -146,10 +146,10 @@ def check_field_types(request: Request) -> Request:
         bodies.refuse_invalid(str(error))
 
 
-def problem_of(outcome: Outcome, session_ref: Callable[[str], str]) -> Problem:
+def problem_for_outcome(outcome: Outcome, session_ref: Callable[[str], str]) -> Problem:
     """Convert an unsuccessful table outcome to the error response for the caller."""
     if isinstance(outcome, Refused):
-        return of_refusal(outcome, session_ref)
+        return problem_from_refusal(outcome, session_ref)
     if isinstance(outcome, Withdrawn):
         detail = "this node was cut off from the leader during the wait; the lock was not acquired; retry"
         return Problem(Code.NO_LEADER, detail)

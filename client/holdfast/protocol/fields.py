@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.keys import why_no_key
+from holdfast.keys import invalid_key_reason
 from holdfast.protocol.problems import bad_request
 from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT
 
@@ -28,7 +28,7 @@ _SESSION_RULE: Final = (
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
-def key(field: str, value: str) -> str:
+def validate_key(field: str, value: str) -> str:
     """Validate and return a key, key prefix or pagination cursor."""
     if not value:
         raise bad_request(field, "is empty")
@@ -40,7 +40,7 @@ def key(field: str, value: str) -> str:
     return value
 
 
-def new_key(field: str, value: str) -> str:
+def validate_new_key(field: str, value: str) -> str:
     """Validate and return a key to acquire.
 
     The rules are stricter than for reads, which must still reach keys that older versions granted.
@@ -52,8 +52,8 @@ def new_key(field: str, value: str) -> str:
         and value[0] != " " != value[-1]
     ):
         return value  # the common case, which passes all checks below
-    key(field, value)
-    if (why_not := why_no_key(value)) is not None:
+    validate_key(field, value)
+    if (why_not := invalid_key_reason(value)) is not None:
         raise bad_request(field, why_not)
     return value
 
@@ -67,16 +67,16 @@ def validate_keys(values: Sequence[str], count_max: int) -> tuple[str, ...]:
     seen: set[str] = set()
     for number, value in enumerate(values):
         field = f"keys[{number}]"
-        new_key(field, value)
+        validate_new_key(field, value)
         if value in seen:
             raise bad_request(field, "duplicates an earlier key")
         seen.add(value)
     return tuple(values)
 
 
-def prefix(value: str | None) -> str:
+def validate_prefix(value: str | None) -> str:
     """Validate and return a key prefix. An empty or absent prefix matches all keys."""
-    return key("prefix", value) if value else ""
+    return validate_key("prefix", value) if value else ""
 
 
 def validate_session_id(value: str) -> str:
@@ -88,19 +88,19 @@ def validate_session_id(value: str) -> str:
 
 def validate_ttl(value: int, limits: Limits) -> None:
     """Check that a TTL is within the configured limits."""
-    in_range("ttl_ms", value, limits.ttl_ms_min, limits.ttl_ms_max)
+    validate_range("ttl_ms", value, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
 def validate_token(value: int) -> int:
     """Validate and return a fencing token."""
-    in_range("token", value, 1, wire.INTEGER_MAX)
+    validate_range("token", value, 1, wire.INTEGER_MAX)
     return value
 
 
 def validate_request_id(value: int | str) -> None:
     """Validate an integer or string request id."""
     if isinstance(value, int):
-        in_range("request_id", value, 0, wire.INTEGER_MAX)
+        validate_range("request_id", value, 0, wire.INTEGER_MAX)
         return
     if not value:
         raise bad_request("request_id", "is empty")
@@ -139,7 +139,7 @@ def validate_payload(field: str, value: str, bytes_max: int) -> str:
     return value
 
 
-def in_range(field: str, value: int, low: int, high: int) -> None:
+def validate_range(field: str, value: int, low: int, high: int) -> None:
     """Raise a 400 `Problem` unless `low <= value <= high`."""
     if not low <= value <= high:
         raise bad_request(field, f"is {_format_integer(value)}; it must be from {low} to {high}")
@@ -149,7 +149,7 @@ def page_limit(value: int | None, default: int, limit_max: int) -> int:
     """Return the validated page size, or the default capped at `limit_max` if none was requested."""
     if value is None:
         return min(default, limit_max)
-    in_range("limit", value, 1, limit_max)
+    validate_range("limit", value, 1, limit_max)
     return value
 
 

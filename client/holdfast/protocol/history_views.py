@@ -119,7 +119,7 @@ class ExplanationView(msgspec.Struct, frozen=True):
 # -- a stream of events ----------------------------------------------------------------------------------------------------
 
 
-class AtEvent(msgspec.Struct, frozen=True):
+class StreamStartEvent(msgspec.Struct, frozen=True):
     """The first message of an event stream: events after `revision` follow, and `first_revision` is the oldest retained."""
 
     revision: int
@@ -127,7 +127,7 @@ class AtEvent(msgspec.Struct, frozen=True):
     node: str
 
 
-class GoneEvent(msgspec.Struct, frozen=True):
+class StreamEndEvent(msgspec.Struct, frozen=True):
     """The last message of an event stream that the server ends, with the reason."""
 
     reason: str

@@ -12,7 +12,7 @@ from holdfast import wire
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     Cancel,
@@ -131,10 +131,10 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
     if body.ttl_ms is not None:
         fields.validate_ttl(body.ttl_ms, limits)
     if body.wait_ms != 0:
-        fields.in_range("wait_ms", body.wait_ms, 0, limits.wait_ms_max)
+        fields.validate_range("wait_ms", body.wait_ms, 0, limits.wait_ms_max)
     terms = _parse_terms(body)
     if (attempt := body.attempt) is not None:
-        if terms is not PLAIN:
+        if terms is not DEFAULT_TERMS:
             raise bad_request(
                 "attempt", "cannot be combined with mode shared, on_unclean or require_clean"
             )
@@ -161,7 +161,7 @@ def _parse_keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
     if keys is None:
         if key is None:
             raise bad_request("key", "is required unless keys is given")
-        return (fields.new_key("key", key),)
+        return (fields.validate_new_key("key", key),)
     if key is not None:
         raise bad_request("keys", "cannot be combined with key; give only one")
     return fields.validate_keys(keys, count_max)
@@ -171,18 +171,18 @@ def _parse_terms(body: bodies.AcquireBody) -> Terms:
     if body.limit is not None:
         if body.mode == "exclusive":
             raise bad_request("limit", "requires mode=shared")
-        fields.in_range("limit", body.limit, 1, wire.LIMIT_MAX)
+        fields.validate_range("limit", body.limit, 1, wire.LIMIT_MAX)
     if body.on_unclean == "delay":
         if body.delay_ms is None:
             raise bad_request("delay_ms", "is required with on_unclean=delay")
-        fields.in_range("delay_ms", body.delay_ms, 1, wire.DELAY_MS_MAX)
+        fields.validate_range("delay_ms", body.delay_ms, 1, wire.DELAY_MS_MAX)
     elif body.delay_ms is not None:
         raise bad_request("delay_ms", "requires on_unclean=delay")
     if body.on_unclean != "grant" and body.mode == "shared":
         detail = "requires mode=exclusive"
         raise bad_request("on_unclean", detail)
     terms = Terms(body.mode, body.limit, body.on_unclean, body.delay_ms or 0, body.require_clean)
-    return PLAIN if terms == PLAIN else terms
+    return DEFAULT_TERMS if terms == DEFAULT_TERMS else terms
 
 
 def _check_request_id(body: bodies.AcquireBody) -> None:
@@ -193,7 +193,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
     if body.settled is not None:
         if body.session is None:
             raise bad_request("settled", "needs session")
-        fields.in_range("settled", body.settled, 0, wire.INTEGER_MAX)
+        fields.validate_range("settled", body.settled, 0, wire.INTEGER_MAX)
 
 
 def release(body: bodies.ReleaseBody) -> Release:
@@ -215,7 +215,7 @@ def complete(body: bodies.CompleteBody) -> Complete:
 
 
 def _check_done_record(result: str, retain_ms: int) -> None:
-    fields.in_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
+    fields.validate_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
     fields.validate_payload("result", result, wire.RESULT_BYTES_MAX)
 
 
@@ -223,7 +223,7 @@ def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
     """Build a validated `Checkpoint` from a request body."""
     value = fields.validate_payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
     if body.number is not None:
-        fields.in_range("number", body.number, 1, wire.INTEGER_MAX)
+        fields.validate_range("number", body.number, 1, wire.INTEGER_MAX)
     return Checkpoint(
         fields.validate_session_id(body.session),
         fields.validate_token(body.token),
@@ -238,11 +238,11 @@ def cancel(body: bodies.CancelBody) -> Cancel:
     return Cancel(fields.validate_session_id(body.session), body.request_id)
 
 
-def late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
+def validate_late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
     """Validate and return a resource's report of a write with a stale fencing token."""
-    fields.key("key", body.key)
-    fields.in_range("highest", body.highest, 2, wire.INTEGER_MAX)
-    fields.in_range("fence", body.fence, 1, body.highest - 1)  # only a lower token is stale
+    fields.validate_key("key", body.key)
+    fields.validate_range("highest", body.highest, 2, wire.INTEGER_MAX)
+    fields.validate_range("fence", body.fence, 1, body.highest - 1)  # only a lower token is stale
     return body
 
 
@@ -253,7 +253,7 @@ def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
     """Build a validated `ForceRelease` from a request body."""
     token = None if body.token is None else fields.validate_token(body.token)
     return ForceRelease(
-        fields.key("key", body.key),
+        fields.validate_key("key", body.key),
         token,
         *_validate_reason_and_operator(body.reason, body.operator),
     )
@@ -261,7 +261,7 @@ def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
 
 def resolve(body: bodies.ResolveBody) -> Resolve:
     """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
-    key, token = fields.key("key", body.key), fields.validate_token(body.token)
+    key, token = fields.validate_key("key", body.key), fields.validate_token(body.token)
     reason, operator = _validate_reason_and_operator(body.reason, body.operator)
     if body.result is None:
         if body.retain_ms is not None:
@@ -288,23 +288,23 @@ def read(body: bodies.ReadBody, limit_max: int) -> ReadOne | ReadPage:
         for name in ("prefix", "limit", "after"):
             if getattr(body, name) is not None:
                 raise bad_request(name, "cannot be combined with key")
-        return ReadOne(fields.key("key", body.key))
-    prefix = fields.prefix(body.prefix)
-    after = None if body.after is None else fields.key("after", body.after)
+        return ReadOne(fields.validate_key("key", body.key))
+    prefix = fields.validate_prefix(body.prefix)
+    after = None if body.after is None else fields.validate_key("after", body.after)
     return ReadPage(prefix, after, fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max))
 
 
 def read_closed(body: bodies.ClosedReadBody, limit_max: int) -> ReadClosed:
     """Validate a request for a page of closed keys."""
-    after = None if body.after is None else fields.key("after", body.after)
+    after = None if body.after is None else fields.validate_key("after", body.after)
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    return ReadClosed(fields.prefix(body.prefix), body.by, after, limit)
+    return ReadClosed(fields.validate_prefix(body.prefix), body.by, after, limit)
 
 
 def read_top(body: bodies.TopBody, limit_max: int) -> ReadTop:
     """Validate a request for the most contended or longest-held locks."""
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    return ReadTop(fields.prefix(body.prefix), body.by, limit)
+    return ReadTop(fields.validate_prefix(body.prefix), body.by, limit)
 
 
 def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
@@ -335,16 +335,16 @@ def step_down(body: bodies.StepDownBody) -> dict[str, str]:
 
 def explain(body: bodies.ExplainBody) -> str:
     """Validate an explain request and return its key."""
-    return fields.key("key", body.key)
+    return fields.validate_key("key", body.key)
 
 
 def read_history(body: bodies.HistoryBody, limit_max: int) -> ReadHistory:
     """Validate a request for the event history of a key."""
-    key = fields.key("key", body.key)
+    key = fields.validate_key("key", body.key)
     for name in ("from_ms", "to_ms", "after"):
         value = getattr(body, name)
         if value is not None:
-            fields.in_range(name, value, 0, wire.INTEGER_MAX)
+            fields.validate_range(name, value, 0, wire.INTEGER_MAX)
     if body.from_ms is not None and body.to_ms is not None and body.to_ms < body.from_ms:
         raise bad_request("to_ms", "must not be before from_ms")
     limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)

@@ -12,8 +12,8 @@ import msgspec
 
 from holdfast import wire
 from holdfast.protocol.views import (
-    BlockedView,
     ClosureView,
+    DeadlockEdgeView,
     HolderView,
     closure_view,
     deadlock_edge_view,
@@ -84,7 +84,7 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
     holder_count: int | None = None
     queue_length: int | None = None
     closed: ClosureView | None = None
-    cycle: list[BlockedView] | None = None
+    cycle: list[DeadlockEdgeView] | None = None
     first_revision: int | None = None
     retry_after_ms: int | None = None
 
@@ -104,7 +104,7 @@ class Problem(Exception):
         holder_count: int | None = None,
         queue_length: int | None = None,
         closed: ClosureView | None = None,
-        cycle: list[BlockedView] | None = None,
+        cycle: list[DeadlockEdgeView] | None = None,
         first_revision: int | None = None,
         retry_after_ms: int | None = None,
         headers: Mapping[str, str] | None = None,
@@ -156,7 +156,7 @@ def bad_request(field: str, detail: str) -> Problem:
     return Problem(Code.BAD_REQUEST, f"{field}: {detail}", field=field)
 
 
-def of_refusal(refused: Refused, session_ref: Callable[[str], str]) -> Problem:
+def problem_from_refusal(refused: Refused, session_ref: Callable[[str], str]) -> Problem:
     """Convert a lock table refusal to an API error that hides session ids."""
     code = Code(refused.code)
     held = code is Code.HELD

@@ -18,16 +18,16 @@ Consistency = Literal["linearizable", "local"]
 QUERY_FIELDS_MAX: Final = 8
 """The maximum number of query parameters. No route takes more than six."""
 
-NONE: Final[frozenset[str]] = frozenset()
-CONSISTENCY: Final = frozenset({"consistency"})
-LOCKS: Final = frozenset({"key", "prefix", "limit", "after", "consistency"})
-CHECK: Final = frozenset({"key", "token", "consistency"})
-CLUSTER: Final = frozenset({"state_hash"})
-EXPLAIN: Final = frozenset({"key", "consistency"})
-CLOSED: Final = frozenset({"prefix", "by", "limit", "after", "consistency"})
-HISTORY: Final = frozenset({"key", "from_ms", "to_ms", "limit", "after", "consistency"})
-EXPORT: Final = frozenset({"after"})
-EVENTS: Final = frozenset({"prefix", "after"})
+NO_PARAMETERS: Final[frozenset[str]] = frozenset()
+CONSISTENCY_PARAMETERS: Final = frozenset({"consistency"})
+LOCKS_PARAMETERS: Final = frozenset({"key", "prefix", "limit", "after", "consistency"})
+CHECK_PARAMETERS: Final = frozenset({"key", "token", "consistency"})
+CLUSTER_PARAMETERS: Final = frozenset({"state_hash"})
+EXPLAIN_PARAMETERS: Final = frozenset({"key", "consistency"})
+CLOSED_PARAMETERS: Final = frozenset({"prefix", "by", "limit", "after", "consistency"})
+HISTORY_PARAMETERS: Final = frozenset({"key", "from_ms", "to_ms", "limit", "after", "consistency"})
+EXPORT_PARAMETERS: Final = frozenset({"after"})
+EVENTS_PARAMETERS: Final = frozenset({"prefix", "after"})
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 
@@ -56,7 +56,7 @@ def parse(raw: str, allowed: frozenset[str]) -> dict[str, str]:
     return values
 
 
-def consistency(values: dict[str, str]) -> Consistency:
+def parse_consistency(values: dict[str, str]) -> Consistency:
     """Return the requested read consistency, which defaults to linearizable."""
     value = values.get("consistency", "linearizable")
     if value == "local":
@@ -86,14 +86,14 @@ def _integer(name: str, value: str) -> int:
     return int(value)
 
 
-def required(values: dict[str, str], name: str) -> str:
+def require_parameter(values: dict[str, str], name: str) -> str:
     """Return a query parameter, or raise `Problem` if it is absent."""
     if name not in values:
         raise bad_request(name, "is required")
     return values[name]
 
 
-def locks(values: dict[str, str]) -> bodies.ReadBody:
+def parse_locks_query(values: dict[str, str]) -> bodies.ReadBody:
     """Convert the query of a lock listing to the equivalent request body."""
     return bodies.ReadBody(
         values.get("key"),
@@ -103,14 +103,14 @@ def locks(values: dict[str, str]) -> bodies.ReadBody:
     )
 
 
-def check(values: dict[str, str]) -> tuple[str, int]:
+def parse_token_check_query(values: dict[str, str]) -> tuple[str, int]:
     """Return the validated key and token of `GET /v1/locks/check`."""
-    key = required(values, "key")
-    token = _integer("token", required(values, "token"))
-    return fields.key("key", key), fields.validate_token(token)
+    key = require_parameter(values, "key")
+    token = _integer("token", require_parameter(values, "token"))
+    return fields.validate_key("key", key), fields.validate_token(token)
 
 
-def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
+def parse_closed_query(values: dict[str, str]) -> bodies.ClosedReadBody:
     """Convert the query of a closed-key listing to the equivalent request body."""
     by = values.get("by")
     if by not in (None, "delay", "in_doubt", "done"):
@@ -123,10 +123,10 @@ def closed(values: dict[str, str]) -> bodies.ClosedReadBody:
     )
 
 
-def history(values: dict[str, str]) -> bodies.HistoryBody:
+def parse_history_query(values: dict[str, str]) -> bodies.HistoryBody:
     """Convert the query of a history request to the equivalent request body."""
     return bodies.HistoryBody(
-        required(values, "key"),
+        require_parameter(values, "key"),
         parse_optional_integer(values, "from_ms"),
         parse_optional_integer(values, "to_ms"),
         parse_optional_integer(values, "after"),
@@ -134,18 +134,18 @@ def history(values: dict[str, str]) -> bodies.HistoryBody:
     )
 
 
-def revision(values: dict[str, str]) -> int | None:
+def parse_after_revision(values: dict[str, str]) -> int | None:
     """Return the event log revision in the `after` parameter, or None if it is absent."""
     after = parse_optional_integer(values, "after")
     if after is not None:
-        fields.in_range("after", after, 0, wire.INTEGER_MAX)
+        fields.validate_range("after", after, 0, wire.INTEGER_MAX)
     return after
 
 
-def last_event_id(header: str | None) -> int | None:
+def parse_last_event_id(header: str | None) -> int | None:
     """Return the revision in a reconnecting client's `Last-Event-ID` header, which supersedes `after`, or None."""
     if header is None or not header:
         return None
     after = _integer(LAST_EVENT_ID, header)
-    fields.in_range(LAST_EVENT_ID, after, 0, wire.INTEGER_MAX)
+    fields.validate_range(LAST_EVENT_ID, after, 0, wire.INTEGER_MAX)
     return after

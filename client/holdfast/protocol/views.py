@@ -13,13 +13,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from holdfast.table.outcomes import (
-        Blocked,
         ClosedView,
+        DeadlockEdge,
         Granted,
         Holder,
         LockView,
-        Note,
         Previous,
+        StoredCheckpoint,
         WaiterView,
     )
 
@@ -84,7 +84,7 @@ class ClosureView(msgspec.Struct, frozen=True):
     result: str | None
 
 
-class BlockedView(msgspec.Struct, frozen=True):
+class DeadlockEdgeView(msgspec.Struct, frozen=True):
     """One edge of a deadlock cycle in an API response.
 
     This task waits for `key`. The next task holds the key with `token` or, if `token` is null, is queued ahead.
@@ -133,7 +133,7 @@ class ClosedPage(msgspec.Struct, frozen=True):
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class Check(msgspec.Struct, frozen=True):
+class TokenCheckView(msgspec.Struct, frozen=True):
     """The response that says whether a token currently holds a key."""
 
     current: bool
@@ -204,7 +204,7 @@ class ForceReleasedView(msgspec.Struct, frozen=True):
     floor: int
 
 
-class NotedView(msgspec.Struct, frozen=True):
+class LateWriteRecordedView(msgspec.Struct, frozen=True):
     """The response to a report of a write with a stale fencing token."""
 
     noted: bool
@@ -327,7 +327,7 @@ def previous_view(previous: Previous | None) -> PreviousView | None:
     )
 
 
-def checkpoint_view(note: Note | None) -> CheckpointView | None:
+def checkpoint_view(note: StoredCheckpoint | None) -> CheckpointView | None:
     """Convert a stored checkpoint, if any, to its response form."""
     return None if note is None else CheckpointView(note.token, note.value)
 
@@ -339,9 +339,11 @@ def closure_view(closed: ClosedView) -> ClosureView:
     )
 
 
-def deadlock_edge_view(blocked: Blocked, session_ref: Callable[[str], str]) -> BlockedView:
+def deadlock_edge_view(
+    blocked: DeadlockEdge, session_ref: Callable[[str], str]
+) -> DeadlockEdgeView:
     """Convert an edge of a deadlock cycle to its response form, hiding its session id."""
-    return BlockedView(
+    return DeadlockEdgeView(
         session_ref(blocked.session), blocked.context, blocked.owner, blocked.key, blocked.token
     )
 
@@ -393,7 +395,7 @@ def _by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-def aged(body: S, age_ms: int | None) -> S:
+def mark_as_local_read(body: S, age_ms: int | None) -> S:
     """Mark a response as a local, possibly stale read.
 
     `age_ms` is the time since the node last knew that it had applied all committed entries, or None if it never has.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import EventLog, Record
 
 
-def begin_after(event_log: EventLog, after: int | None) -> int:
+def validate_start_revision(event_log: EventLog, after: int | None) -> int:
     """Return the revision after which a watch starts: `after`, or the newest revision if None.
 
     Raises:
@@ -25,17 +25,19 @@ def begin_after(event_log: EventLog, after: int | None) -> int:
     if after > event_log.last_revision:
         raise bad_request("after", f"is beyond the last revision, {event_log.last_revision}")
     if after + 1 < event_log.first_revision:
-        raise dropped(event_log.first_revision)
+        raise events_dropped_problem(event_log.first_revision)
     return after
 
 
-def dropped(first_revision: int) -> Problem:
+def events_dropped_problem(first_revision: int) -> Problem:
     """Build the error for a watch whose next events were dropped from the event log."""
     detail = f"events before revision {first_revision} were dropped; read the locks again and start a new watch"
     return Problem(Code.NO_LONGER_KEPT, detail, first_revision=first_revision)
 
 
-def events_under(prefixes: tuple[str, ...], records: Iterable[Record]) -> list[RecordView]:
+def filter_events_by_prefix(
+    prefixes: tuple[str, ...], records: Iterable[Record]
+) -> list[RecordView]:
     """Return the events that concern keys under `prefixes`, listing only those keys."""
     events = []
     for record in records:

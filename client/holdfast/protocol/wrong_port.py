@@ -22,7 +22,7 @@ def looks_like_http(head: bytes) -> bool:
     return head[:4] in _METHODS
 
 
-def refusal(purpose: str) -> bytes:
+def wrong_port_response(purpose: str) -> bytes:
     """Build the raw HTTP 400 response that says the port is for `purpose` and points to the HTTP port."""
     detail = f"this port is for {purpose}; send HTTP requests to the `http` address in cluster.yml (default port 7601)"
     body = msgspec.json.encode(Problem(Code.BAD_REQUEST, detail).body())

@@ -35,14 +35,14 @@ class PemError(ValueError):
         self.detail = detail
 
 
-def blocks(path: Path) -> str:
+def read_pem_blocks(path: Path) -> str:
     """Read the PEM blocks of a file without the surrounding text, or raise `PemError`."""
     try:
         data = small_files.read_bytes(path, PEM_BYTES_MAX)
     except text_encoding.NotText:
         raise PemError(path, "is not a PEM file: it is too long") from None
     except (OSError, ValueError) as error:
-        raise PemError(path, f"cannot be read: {reason_of(error)}") from None
+        raise PemError(path, f"cannot be read: {describe_ssl_error(error)}") from None
     if text_encoding.encoding_from_bom(data) == "utf-16" or text_encoding.looks_like_utf16(data):
         raise PemError(
             path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark"
@@ -71,9 +71,9 @@ def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise _key_mismatch_error(certificate, key) from None
-        raise PemError(key, f"cannot be used: {reason_of(error)}") from None
+        raise PemError(key, f"cannot be used: {describe_ssl_error(error)}") from None
     except OSError as error:  # replaced between two readings
-        raise PemError(key, f"cannot be read: {reason_of(error)}") from None
+        raise PemError(key, f"cannot be read: {describe_ssl_error(error)}") from None
 
 
 def _key_mismatch_error(certificate: Path, key: Path) -> PemError:
@@ -88,7 +88,7 @@ def _key_mismatch_error(certificate: Path, key: Path) -> PemError:
     return PemError(certificate, detail)
 
 
-def reason_of(error: Exception) -> str:
+def describe_ssl_error(error: Exception) -> str:
     """Return a short, readable description of an OpenSSL or operating system error."""
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error.args[-1])).replace("_", " ").lower()

@@ -16,8 +16,8 @@ from holdfast.reading import spelling
 from holdfast.reading.text_encoding import (
     HEAD_BYTES,
     NotText,
-    decoded,
-    encoding_of,
+    decode_text,
+    detect_encoding,
     looks_like_utf16,
 )
 
@@ -28,24 +28,24 @@ _VARIABLE: Final = re.compile(r"\$(?:[A-Z_]+|\{[A-Za-z_]+\})")
 
 
 @contextmanager
-def lines_of(path: Path) -> Iterator[io.TextIOWrapper]:
+def open_text_file(path: Path) -> Iterator[io.TextIOWrapper]:
     """Open a text file in the encoding of its byte-order mark, or UTF-8, with universal newlines.
 
     Undecodable bytes become surrogates. Opening may raise `NotText` or `OSError`.
     """
     with path.open("rb") as file:
-        encoding = encoding_of(file.read(HEAD_BYTES))
+        encoding = detect_encoding(file.read(HEAD_BYTES))
     with path.open(encoding=encoding, errors="surrogateescape") as lines:
         yield lines
 
 
-def secret_value(data: bytes) -> bytes:
+def strip_secret(data: bytes) -> bytes:
     """Strip the byte-order mark and surrounding whitespace from a secret.
 
     A binary secret loses only trailing newlines. UTF-16 without a byte-order mark raises `NotText`.
     """
     try:
-        text = spelling.trimmed(decoded(data))
+        text = spelling.strip_invisible(decode_text(data))
     except NotText:
         if looks_like_utf16(data):
             raise
@@ -70,12 +70,12 @@ def read_bytes(path: Path, bytes_max: int) -> bytes:
     return data
 
 
-def variable(environ: Mapping[str, str], name: str) -> str | None:
+def read_env_variable(environ: Mapping[str, str], name: str) -> str | None:
     """Return an environment variable, or None if it is unset or empty (as env files and Compose leave it)."""
     return environ.get(name) or None
 
 
-def one_of(value: str | None, file: str | None) -> tuple[str | None, str | None]:
+def choose_value_or_file(value: str | None, file: str | None) -> tuple[str | None, str | None]:
     """Choose between a setting's direct value and its `_FILE` variant, raising `ValueError` if both are non-empty."""
     if value and file:
         raise ValueError("both a value and a file are given; give one")
@@ -87,7 +87,7 @@ def variable_bytes(value: str) -> bytes:
     return value.encode("utf-8", "surrogateescape")
 
 
-def path_of(written: str, below: Path | None = None) -> Path:
+def expand_path(written: str, below: Path | None = None) -> Path:
     """Expand `~` in a user-supplied path and resolve a relative path against `below`, or raise `ValueError`."""
     try:
         path = Path(written).expanduser()

@@ -34,14 +34,14 @@ _SURROUNDING_BLANKS: Final = re.compile(
 _CONTROL_NAMES: Final = {"\t": "a tab", "\n": "a line end", "\r": "a line end", "\0": "a zero byte"}
 
 
-def hidden(text: str) -> re.Match[str] | None:
+def find_invisible_character(text: str) -> re.Match[str] | None:
     """Find the first invisible character or non-ASCII space in a text."""
     if text.isascii() and text.isprintable():
         return None
     return _HIDDEN.search(text)
 
 
-def described(character: str) -> str:
+def describe_character(character: str) -> str:
     """Describe a character in words, such as `a no-break space (U+00A0)`."""
     known = _CONTROL_NAMES.get(character)
     if known is not None:
@@ -51,13 +51,13 @@ def described(character: str) -> str:
     return f"{article} {name} (U+{ord(character):04X})"
 
 
-def trimmed(text: str) -> str:
+def strip_invisible(text: str) -> str:
     """Strip leading and trailing whitespace and invisible characters."""
     return _SURROUNDING_BLANKS.sub("", text)
 
 
-def as_seen(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Normalize text to NFC with ASCII spaces, and strip its ends. Invisible characters inside it are kept."""
     if text.isascii():
-        return text if text.isprintable() and text == text.strip(" ") else trimmed(text)
-    return trimmed(_SPACE.sub(" ", unicodedata.normalize("NFC", text)))
+        return text if text.isprintable() and text == text.strip(" ") else strip_invisible(text)
+    return strip_invisible(_SPACE.sub(" ", unicodedata.normalize("NFC", text)))

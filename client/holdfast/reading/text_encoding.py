@@ -31,7 +31,7 @@ def encoding_from_bom(data: bytes) -> str | None:
     return next((codec for mark, codec, _ in _BYTE_ORDER_MARKS if data.startswith(mark)), None)
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode the contents of a file, dropping any byte-order mark, or raise `NotText`."""
     for mark, codec, name in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
@@ -50,7 +50,7 @@ def decoded(data: bytes) -> str:
         raise NotText(detail) from None
 
 
-def encoding_of(head: bytes) -> str:
+def detect_encoding(head: bytes) -> str:
     """Return the codec for a file that starts with `head`, or raise `NotText`."""
     if looks_like_utf16(head):
         raise NotText(f"is UTF-16 without a byte-order mark; {SAVE_AS_UTF8}")

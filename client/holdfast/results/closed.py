@@ -115,7 +115,7 @@ def parse_closure(raw: object) -> Closure | None:
     )
 
 
-def closed_page_of(raw: Mapping[str, Any]) -> ClosedPage:
+def parse_closed_page(raw: Mapping[str, Any]) -> ClosedPage:
     """Parse the response to a listing of closed keys."""
     found = (parse_closure(each) for each in raw.get("closed") or ())
     return ClosedPage(tuple(each for each in found if each is not None), raw.get("next"), raw)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from holdfast.results.locks import LockInfo, Waiter, lock_of, parse_waiters
+from holdfast.results.locks import LockInfo, Waiter, parse_lock_info, parse_waiters
 from holdfast.results.records import LateWrite, parse_late_writes
 from holdfast.wire import MS_PER_SECOND
 
@@ -68,7 +68,7 @@ class Explanation:
     late_writes: tuple[LateWrite, ...] = ()
 
 
-def explanation_of(raw: Mapping[str, Any]) -> Explanation:
+def parse_explanation(raw: Mapping[str, Any]) -> Explanation:
     """Parse the response to an explain request."""
     waiters = raw.get("waiters") or ()
     blockers = [
@@ -76,7 +76,7 @@ def explanation_of(raw: Mapping[str, Any]) -> Explanation:
     ]
     figures = raw["grants"]
     return Explanation(
-        lock=lock_of(raw),
+        lock=parse_lock_info(raw),
         waits_for=tuple(zip(parse_waiters(raw.get("waiters")), blockers, strict=True)),
         grants=int(figures["count"]),
         waited=_parse_durations(figures.get("waited_ms")),

@@ -33,7 +33,7 @@ class Granted(NamedTuple):
     recovering: int | None = None
 
 
-def granted_by_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
+def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
     """Parse the body of a successful acquire whose request was sent at `sent_at`."""
     keys = tuple([str(each) for each in body["keys"]])
     return Granted(

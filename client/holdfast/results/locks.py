@@ -229,7 +229,7 @@ def parse_waiters(raw: object) -> tuple[Waiter, ...]:
     )
 
 
-def lock_of(raw: Mapping[str, Any]) -> LockInfo:
+def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
     """Parse the response to a read of one key."""
     waiters = parse_waiters(raw.get("waiters"))
     return LockInfo(
@@ -244,16 +244,16 @@ def lock_of(raw: Mapping[str, Any]) -> LockInfo:
     )
 
 
-def page_of(raw: Mapping[str, Any]) -> LockPage:
+def parse_lock_page(raw: Mapping[str, Any]) -> LockPage:
     """Parse the response to a lock listing."""
     return LockPage(
-        locks=tuple(lock_of(each) for each in _filter_dicts(raw.get("locks"))),
+        locks=tuple(parse_lock_info(each) for each in _filter_dicts(raw.get("locks"))),
         next=raw.get("next"),
         raw=raw,
     )
 
 
-def cluster_of(raw: Mapping[str, Any]) -> ClusterInfo:
+def parse_cluster_info(raw: Mapping[str, Any]) -> ClusterInfo:
     """Parse the cluster status response of `GET /v1/cluster`."""
     nodes = tuple(
         NodeInfo(

@@ -117,7 +117,7 @@ class HistoryPage:
     late_writes: tuple[LateWrite, ...] = ()
 
 
-def record_of(raw: Mapping[str, Any]) -> Record:
+def parse_event_record(raw: Mapping[str, Any]) -> Record:
     """Parse one lock event from a history response or a watch."""
     return Record(
         revision=int(raw["revision"]),
@@ -139,11 +139,11 @@ def record_of(raw: Mapping[str, Any]) -> Record:
     )
 
 
-def history_page_of(raw: Mapping[str, Any]) -> HistoryPage:
+def parse_history_page(raw: Mapping[str, Any]) -> HistoryPage:
     """Parse the response to a history request."""
     return HistoryPage(
         key=str(raw["key"]),
-        records=tuple(record_of(each) for each in raw.get("records") or ()),
+        records=tuple(parse_event_record(each) for each in raw.get("records") or ()),
         next=raw.get("next"),
         first_revision=int(raw["first_revision"]),
         last_revision=int(raw["last_revision"]),

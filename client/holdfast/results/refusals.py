@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
-from holdfast.keys import named
+from holdfast.keys import describe_keys
 from holdfast.results.closed import parse_closure, parse_deadlock_cycle
 from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code
@@ -15,12 +15,14 @@ CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE})
 HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
 
 
-def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcquired | None:
+def build_acquire_error(
+    code: str, body: Mapping[str, Any], keys: tuple[str, ...]
+) -> NotAcquired | None:
     """Return the exception for a refused acquire, or None if `code` is a different kind of error."""
     if code in HELD_CODES:
         holders = parse_holders(body.get("holders"))
         return NotAcquired(
-            f"{named(keys)} was not acquired: {_describe_blocker(code, holders)}",
+            f"{describe_keys(keys)} was not acquired: {_describe_blocker(code, holders)}",
             keys=keys,
             code=code,
             holders=holders,
@@ -28,19 +30,19 @@ def why_not(code: str, body: Mapping[str, Any], keys: tuple[str, ...]) -> NotAcq
         )
     if code == Code.DEADLOCK:
         cycle = parse_deadlock_cycle(body.get("cycle"))
-        message = f"{named(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
+        message = f"{describe_keys(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
         return Deadlock(message, keys=keys, cycle=cycle)
     if code not in CLOSED_CODES:
         return None
     closed = parse_closure(body.get("closed"))
     if code == Code.IN_DOUBT:
-        message = f"{named(keys)} is in doubt"
+        message = f"{describe_keys(keys)} is in doubt"
         if closed is not None:
             ended = "failed" if closed.failed else closed.ended
             message = f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
         return InDoubt(message, keys=keys, closed=closed)
     if closed is None:  # the node gave no details
-        return NotAcquired(f"{named(keys)} was not acquired: {code}", keys=keys, code=code)
+        return NotAcquired(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE:
         return AlreadyDone(f"{closed.key!r} is done already", keys=keys, closed=closed)
     left = closed.remaining or 0.0

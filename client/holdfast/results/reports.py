@@ -32,7 +32,7 @@ class NodeReport:
     raw: Mapping[str, Any] = field(repr=False, compare=False)
 
 
-def report_of(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> NodeReport:
+def parse_node_report(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> NodeReport:
     """Parse a node's diagnostic report, adding the times of the request and the response."""
     node, leader = str(raw["node"]), raw["leader"]
     # A disconnected node still names the last leader that it knows, until there is another.

@@ -18,7 +18,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 
-class Chores:
+class BackgroundTasks:
     """A group of background tasks that can be cancelled and awaited together."""
 
     def __init__(self) -> None:

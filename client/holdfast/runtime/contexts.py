@@ -38,7 +38,7 @@ class ThreadHolder:
         self.name: str = self.thread.name
 
 
-class Contexts:
+class ContextNames:
     """The registry of unique names for one client's tasks and threads."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Contexts:
         return shown
 
 
-def check_note(note: str | None) -> str | None:
+def check_context_label(note: str | None) -> str | None:
     """Return the user's `context` label, or raise `ValueError` if it is too long."""
     if note is not None and len(note.encode(errors="surrogatepass")) > CONTEXT_LABEL_BYTES_MAX:
         raise ValueError(f"context is too long; use at most {CONTEXT_LABEL_BYTES_MAX} bytes")

@@ -19,16 +19,16 @@ import sys
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from holdfast.connection.http import Steering
-from holdfast.sessions.holds import some_of
+from holdfast.connection.transport import LeaderAwareTransport
+from holdfast.sessions.holds import describe_grants
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from holdfast.connection.http import Transport
     from holdfast.connection.requester import Requester
-    from holdfast.sessions.holds import Holds
-    from holdfast.sessions.pool import Sessions
+    from holdfast.connection.transport import Transport
+    from holdfast.sessions.holds import HoldRegistry
+    from holdfast.sessions.pool import SessionPool
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -41,8 +41,8 @@ class ClientLoop:
     def __init__(
         self,
         requester: Requester,
-        sessions: Sessions,
-        holds: Holds,
+        sessions: SessionPool,
+        holds: HoldRegistry,
         make_transport: Callable[[], Transport] | None,
     ) -> None:
         """Create the binding. `make_transport` builds a transport for each new loop; None keeps the existing transport."""
@@ -56,15 +56,15 @@ class ClientLoop:
         self._end: AsyncGenerator[None] | None = None
         self.entered: asyncio.AbstractEventLoop | None = None
         """The event loop on which `async with` entered the client, possibly before any request."""
-        requester.settle = self.settle
-        sessions.at_end = self.aclose
+        requester.settle = self.bind_running_loop
+        sessions.on_all_closed = self.aclose
 
-    def settle(self) -> None:
+    def bind_running_loop(self) -> None:
         """Bind the client to the running event loop, or raise `RuntimeError` if it is bound to another open loop."""
         if self._thread != get_ident() or not self._is_running():
             self._rebind_loop()
 
-    def tell(self, what: Callable[[T], object], value: T) -> None:
+    def call_soon(self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the client's event loop from any thread. Do nothing if there is no open loop."""
         loop = self._loop or self.entered
         if loop is None:
@@ -75,11 +75,11 @@ class ClientLoop:
         except RuntimeError:
             log.debug("callback dropped: the client's event loop has closed")
 
-    def is_settled(self) -> bool:
+    def is_on_own_loop(self) -> bool:
         """Return whether the caller runs on the client's event loop. Comparing threads avoids a system call."""
         return self._thread == get_ident() and self._is_running()
 
-    def arrive(self) -> asyncio.Task[Any] | None:
+    def bind_and_get_task(self) -> asyncio.Task[Any] | None:
         """Bind the client to the running event loop and return the current task."""
         if self._thread != get_ident() or not self._is_running():
             self._rebind_loop()
@@ -103,8 +103,8 @@ class ClientLoop:
         if before is not None:
             if self._make_transport is not None:
                 transport = self._requester.transport = self._make_transport()
-                if isinstance(transport, Steering):
-                    transport.steer(self._requester.endpoints)
+                if isinstance(transport, LeaderAwareTransport):
+                    transport.track_leader(self._requester.endpoints)
             self._sessions.resume()
         self._register_shutdown_hook()
 
@@ -127,12 +127,12 @@ class ClientLoop:
                     await self._requester.transport.aclose()
 
     def _warn_about_held_locks(self) -> None:
-        held = self._holds.plain_grants()
+        held = self._holds.manual_grants()
         if held:
             log.warning(
                 "the event loop has ended, and %s %s still held: not renewed until the client is used again, and lost in "
                 "%.1f s; where each call has an event loop of its own, take holdfast.connect_sync, which renews on a thread",
-                some_of(held),
+                describe_grants(held),
                 "is" if len(held) == 1 else "are",
                 min(grant.remaining() for grant in held),
             )

@@ -20,7 +20,7 @@ class Forkable(Protocol):
         ...
 
 
-_all: Final[weakref.WeakSet[Forkable]] = weakref.WeakSet()
+_registered: Final[weakref.WeakSet[Forkable]] = weakref.WeakSet()
 _kept: Final[list[object]] = []
 
 
@@ -34,22 +34,22 @@ class ForkCounter:
         """The number of forks since this module was imported. Comparing it detects a fork without the system call of `getpid`."""
 
 
-lineage: Final = ForkCounter()
+fork_counter: Final = ForkCounter()
 
 
 def on_fork(each: Forkable) -> None:
     """Register an object, by weak reference, to be reset in every forked child."""
-    _all.add(each)
+    _registered.add(each)
 
 
-def keep_for_ever(*inherited: object) -> None:
+def prevent_garbage_collection(*inherited: object) -> None:
     """Protect objects inherited from the parent process from garbage collection."""
     _kept.append(inherited)
 
 
 def _after_fork_in_child() -> None:
-    lineage.forks += 1
-    for each in list(_all):
+    fork_counter.forks += 1
+    for each in list(_registered):
         each._forked()
 
 

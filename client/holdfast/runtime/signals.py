@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-def answered(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:
+def signals_to_handle(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:
     """Return the signals to install handlers for, omitting SIGHUP if it is ignored.
 
     A handler would defeat `nohup`, both for this process and for its children.

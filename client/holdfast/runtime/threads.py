@@ -93,7 +93,7 @@ class DaemonThreadPool(Executor):
             idle.append(None)
 
 
-NAMES: Final = DaemonThreadPool("names", 16)
+DNS_EXECUTOR: Final = DaemonThreadPool("names", 16)
 """The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
 CALLBACK_EXECUTOR: Final = DaemonThreadPool("callbacks", 32)
 """The thread pool for user callbacks such as `on_lost`, which may block indefinitely."""

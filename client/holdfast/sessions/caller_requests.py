@@ -49,7 +49,7 @@ _latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.Conte
 )
 
 
-def ask(client: int, key: str) -> AcquireRecord:
+def record_acquire(client: int, key: str) -> AcquireRecord:
     """Record in the current context that the caller requests `key`."""
     record = AcquireRecord(client, key, _latest.get())
     _latest.set(record)

@@ -31,8 +31,8 @@ LOST_REMEMBERED_MAX: Final = 100
 LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
 
-NOT_HELD: Final = "this client does not hold it: it was released already, or never acquired"
-NOT_OF_A_CHILD: Final = (
+NOT_HELD_MESSAGE: Final = "this client does not hold it: it was released already, or never acquired"
+NOT_HELD_AFTER_FORK_MESSAGE: Final = (
     "this process does not hold the lock; a forked child has none of its parent's locks"
 )
 
@@ -40,12 +40,12 @@ _client_ids: Final = itertools.count(1)
 
 
 _finished_holders: Final[
-    weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[Holds, set[object]]]
+    weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[HoldRegistry, set[object]]]
 ] = weakref.WeakKeyDictionary()
 """The tasks and threads that finished during the current iteration of each event loop."""
 
 
-class Holds:
+class HoldRegistry:
     """The locks that one client holds, indexed by key."""
 
     def __init__(self) -> None:
@@ -82,16 +82,16 @@ class Holds:
         if isinstance(holder, asyncio.Task) and holder not in self._tasks:
             # Once for each task: one that lives long may acquire a million times.
             self._tasks.add(holder)
-            holder.add_done_callback(self.report_forgotten)
+            holder.add_done_callback(self.warn_if_still_holding)
 
-    def plain_grants(self) -> list[Grant]:
+    def manual_grants(self) -> list[Grant]:
         """Return the valid grants that were acquired by `acquire_lock`."""
         held = [grant for on_key in self._by_key.values() for grant in on_key.values()]
         return [
             each for each in held if each.token in self._manual_tokens and each.remaining() > 0.0
         ]
 
-    def at_work(self, closing: threading.Thread) -> list[Grant]:
+    def held_by_running_threads(self, closing: threading.Thread) -> list[Grant]:
         """Return the grants of all running threads except `closing`."""
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = {each for each in threading.enumerate() if each is not closing}
@@ -111,7 +111,7 @@ class Holds:
         """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""
         return self._manual_tokens.issuperset(tokens)
 
-    def report_forgotten(self, holder: object) -> None:
+    def warn_if_still_holding(self, holder: object) -> None:
         """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
 
         Holders that finish in the same loop iteration share one warning, across all clients.
@@ -123,7 +123,7 @@ class Holds:
             loop.call_soon(_warn_of_unreleased_locks, loop)
         ended.setdefault(self, set()).add(holder)
 
-    def plain(self, key: str, holder: object) -> Grant | None:
+    def find_manual_grant(self, key: str, holder: object) -> Grant | None:
         """Return the `acquire_lock` grant of `holder` or of the current context for a key, or None.
 
         Safe from any thread, because it reads an atomic copy of the key's holds.
@@ -141,12 +141,12 @@ class Holds:
             (each for each in self._manual_grants_on(key) if each.token == record.token), None
         )
 
-    def to_release(self, key: str | Grant, holder: object) -> Grant | str:
+    def find_grant_to_release(self, key: str | Grant, holder: object) -> Grant | str:
         """Return the grant that the caller's `release_lock(key)` should release, or the reason why there is none."""
         if not isinstance(key, Grant):
-            own = self.plain(key, holder)
+            own = self.find_manual_grant(key, holder)
             return self._find_other_callers_grant(key) if own is None else own
-        return key if self._is_registered(key) else key.lost_reason or NOT_HELD
+        return key if self._is_registered(key) else key.lost_reason or NOT_HELD_MESSAGE
 
     def _find_other_callers_grant(self, key: str) -> Grant | str:
         held = self._manual_grants_on(key)
@@ -154,16 +154,16 @@ class Holds:
             return held[0]
         if held:
             return (
-                f"{name_of(held[0]._holder)} holds the lock, and the caller's own acquire does not; to release "
+                f"{describe_holder(held[0]._holder)} holds the lock, and the caller's own acquire does not; to release "
                 "another caller's lock, call release_lock with its grant"
             )
         for grant in list(self._by_key.get(key, {}).values()):
             return (
-                f"a block of {name_of(grant._holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
+                f"a block of {describe_holder(grant._holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
                 "pass the grant to release_lock"
             )
         lost = self._lost.pop(key, None)
-        return NOT_HELD if lost is None else f"it was lost: {lost}"
+        return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
     def _is_registered(self, grant: Grant) -> bool:
         return self._by_key.get(grant.key, {}).get(grant.token) is grant
@@ -238,7 +238,7 @@ def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
     held = [
         grant
         for holds, holders in _finished_holders.pop(loop).items()
-        for grant in holds.plain_grants()
+        for grant in holds.manual_grants()
         if grant._holder in holders
     ]
     if not held:
@@ -248,9 +248,9 @@ def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
     log.warning(
         "%s%s has ended and still holds %s, renewed until release_lock(%r) is called or the client is closed; "
         "`with client.lock(...)` releases automatically",
-        name_of(first._holder),
+        describe_holder(first._holder),
         f", like {others:,} more," if others else "",
-        some_of(held),
+        describe_grants(held),
         first.key,
     )
 
@@ -264,14 +264,14 @@ def report_nothing_released(key: str | Grant, reason: str) -> None:
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)
 
 
-def some_of(grants: Sequence[Grant]) -> str:
+def describe_grants(grants: Sequence[Grant]) -> str:
     """Format the first few grants and a count of the rest for a log message."""
     named = ", ".join(f"{grant.key!r} (token {grant.token})" for grant in grants[:LOGGED_LOCKS_MAX])
     more = len(grants) - LOGGED_LOCKS_MAX
     return f"{named} and {more:,} more" if more > 0 else named
 
 
-def name_of(holder: object) -> str:
+def describe_holder(holder: object) -> str:
     """Format the name of a task or thread for a log message."""
     if isinstance(holder, asyncio.Task):
         return f"task {holder.get_name()!r}"

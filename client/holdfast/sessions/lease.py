@@ -30,7 +30,7 @@ RISK_FRACTION: Final = 1 / 3
 """The remaining fraction of the TTL at which holders are warned that renewal is failing."""
 
 
-def deadline_after(sent_at: float, remaining: float) -> float:
+def safe_lease_deadline(sent_at: float, remaining: float) -> float:
     """Return the time until which a lease is certain, given a request's send time and the reported remainder."""
     return sent_at + remaining * (1 - MARGIN_FRACTION) - MARGIN_SECONDS
 
@@ -56,17 +56,17 @@ class Lease:
     @classmethod
     def opened(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
         """Create the lease of a newly opened session."""
-        return cls(ttl, renewed_at=sent_at, deadline=deadline_after(sent_at, remaining))
+        return cls(ttl, renewed_at=sent_at, deadline=safe_lease_deadline(sent_at, remaining))
 
     def record_renewal(self, sent_at: float, remaining: float) -> None:
         """Record the success of a renewal that was sent at `sent_at`."""
         self.renewed_at = max(self.renewed_at, sent_at)
         self.renewals_failed = 0
-        self.seen(sent_at, remaining)
+        self.extend_deadline(sent_at, remaining)
 
-    def seen(self, sent_at: float, remaining: float) -> None:
+    def extend_deadline(self, sent_at: float, remaining: float) -> None:
         """Extend the deadline from any response that reports the session's remaining time."""
-        deadline = deadline_after(sent_at, remaining)
+        deadline = safe_lease_deadline(sent_at, remaining)
         if deadline > self.deadline:
             self.deadline = deadline
 

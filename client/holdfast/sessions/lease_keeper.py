@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.attempts import Answer
     from holdfast.connection.requester import Requester
+    from holdfast.connection.transport import Response
     from holdfast.grant import Grant
-    from holdfast.runtime.background import Chores
+    from holdfast.runtime.background import BackgroundTasks
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -52,7 +52,7 @@ class SessionPort(Protocol):
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
 
-    def end_if_gone(self, response: Answer) -> None:
+    def end_if_gone(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
 
     def end_if_idle(self) -> None:
@@ -89,7 +89,7 @@ class LeaseKeeper:
         self._renewer: asyncio.Task[None] | None = None
         self._is_sleeping = False
 
-    def begin(self, chores: Chores, callbacks: Chores) -> None:
+    def begin(self, chores: BackgroundTasks, callbacks: BackgroundTasks) -> None:
         """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
         self._chores, self._callbacks = chores, callbacks
         self._renewer = chores.spawn(self._renew(is_due=False), "renew")
@@ -128,7 +128,7 @@ class LeaseKeeper:
             if any(exceeded_time_limit(each._bound, clock.now()) for each in self._holds.values()):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
-                final = await self._requester.ask(
+                final = await self._requester.request(
                     request,
                     give_up_at=math.inf,
                     attempt_seconds=seconds,
@@ -192,12 +192,12 @@ class LeaseKeeper:
             await self._clock.sleep_until(ends_at)
 
 
-def remaining_lease_seconds(response: Answer) -> float:
+def remaining_lease_seconds(response: Response) -> float:
     """Return the remaining lease that a response reports, in seconds."""
     return int(response.body["remaining_ms"]) / MS_PER_SECOND
 
 
-async def fail_over_and_back_off(requester: Requester, response: Answer, ttl: float) -> None:
+async def fail_over_and_back_off(requester: Requester, response: Response, ttl: float) -> None:
     """Switch endpoint and sleep after a temporary refusal, such as a rate limit or a credential rotation.
 
     Another node may accept the request, because each node keeps its old access rules until it restarts.

@@ -16,7 +16,7 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenBody
-from holdfast.runtime.background import Chores
+from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
     from holdfast.connection.requester import Requester
-    from holdfast.sessions.holds import Holds
+    from holdfast.sessions.holds import HoldRegistry
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -34,13 +34,13 @@ CLOSE_SECONDS: Final = 3.0
 """The timeout for closing a session. A session that is not closed expires after its TTL."""
 
 
-class Sessions:
+class SessionPool:
     """Opens, shares and closes the sessions of one client, on one event loop."""
 
     def __init__(
         self,
         requester: Requester,
-        holds: Holds,
+        holds: HoldRegistry,
         *,
         ttl: float,
         owner: str | None,
@@ -55,16 +55,16 @@ class Sessions:
         self._request_timeout = request_timeout
         self._new_session_id = new_session_id
         self._on_renewed = on_renewed
-        self._chores = Chores()
+        self._chores = BackgroundTasks()
         self._shared: Session | None = None
         self._opening: asyncio.Task[Session] | None = None
         self._open: dict[Session, None] = {}
         self.is_closed: bool = False
         self.has_failed: bool = False
         """Whether an exception is closing the client."""
-        self.at_work: frozenset[int] = frozenset()
+        self.held_by_running_threads: frozenset[int] = frozenset()
         """The tokens of holds whose threads keep running after the client closes."""
-        self.at_end: Callable[[], Awaitable[None]] | None = None
+        self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that is awaited after all sessions and connections have closed."""
         self._ending: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -114,7 +114,7 @@ class Sessions:
         session_id = self._new_session_id()
         request = OpenBody(round(ttl * MS_PER_SECOND), session_id, self._owner)
         give_up_at = self._requester.clock.now() + self._request_timeout
-        response = (await self._requester.ask(request, give_up_at=give_up_at)).response
+        response = (await self._requester.request(request, give_up_at=give_up_at)).response
         if response.code is not None:
             raise error_from_response(response)
         session = Session(
@@ -139,7 +139,7 @@ class Sessions:
     def resume(self) -> None:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
         self._loop = asyncio.get_running_loop()
-        self._chores = Chores()
+        self._chores = BackgroundTasks()
         self._opening = None
         for session in list(self._open):
             session.resume(self._chores, is_held=self._holds.are_manual(session.tokens()))
@@ -167,7 +167,9 @@ class Sessions:
         try:
             self._holds.fail_unfinished(include_plain=self.has_failed or terminated.is_set())
             still_open = [each for each in self._open if not each.ended.done()]
-            closing = (each.close(CLOSE_SECONDS, self.at_work) for each in still_open)
+            closing = (
+                each.close(CLOSE_SECONDS, self.held_by_running_threads) for each in still_open
+            )
             await asyncio.gather(*closing)
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
@@ -179,8 +181,8 @@ class Sessions:
         finally:
             self._chores.cancel()
             await self._requester.transport.aclose()
-            if self.at_end is not None:
-                await self.at_end()
+            if self.on_all_closed is not None:
+                await self.on_all_closed()
 
     def abandon(self) -> None:
         """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""

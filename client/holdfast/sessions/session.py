@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, Telling
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import (
     ATTEMPT_SECONDS,
@@ -27,15 +26,16 @@ from holdfast.connection.requester import (
     wait_attempt_timeout,
 )
 from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS
+from holdfast.connection.transport import PushTransport, Response
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.grant import LEASE_EXPIRED_MESSAGE, exceeded_time_limit
-from holdfast.keys import named
+from holdfast.keys import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, Request
 from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
-from holdfast.results.granted import Granted, granted_by_body
-from holdfast.runtime.background import Chores
+from holdfast.results.granted import Granted, parse_grant_body
+from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease import Lease, RequestIds
 from holdfast.sessions.lease_keeper import LeaseKeeper
@@ -44,17 +44,17 @@ from holdfast.sessions.unacknowledged import HOLD_ENDED_CODES, CleanupRetrier
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
-    from holdfast.connection.attempts import FailedAttempt
-    from holdfast.connection.pending_call import Sent
+    from holdfast.connection.pending_call import PendingCall
     from holdfast.connection.requester import Requester
     from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import FailedAttempt
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
-    from holdfast.sessions.holds import Holds
+    from holdfast.sessions.holds import HoldRegistry
 
 log: logging.Logger = logging.getLogger("holdfast")
 
-REQUEST_SPREAD_MAX: Final = 4096
+RETAINED_OUTCOMES_MAX: Final = 4096
 """The number of outcomes that one long wait may force the cluster to retain before the session is retired.
 
 It is well below a node's limit for a session.
@@ -76,7 +76,7 @@ class Session:
         session_id: str,
         lease: Lease,
         request_timeout: float,
-        callbacks: Chores,
+        callbacks: BackgroundTasks,
         forget: Callable[[Grant], object],
         on_renewed: Callable[[float], object] | None = None,
     ) -> None:
@@ -94,32 +94,32 @@ class Session:
         self._request_timeout = request_timeout
         self._callbacks = callbacks
         self._forget = forget
-        self._chores = Chores()
+        self._chores = BackgroundTasks()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
         self._unacknowledged = CleanupRetrier(self, requester, lease, self.ids)
         self._attempt_seconds = min(ATTEMPT_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
-        self._waits: set[Sent] = set()
+        self._waits: set[PendingCall] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
         self._start_tasks()
 
     def _start_tasks(self) -> None:
         transport = self._requester.transport
-        if isinstance(transport, Telling):
-            transport.tell(self.id, self._on_push)
+        if isinstance(transport, PushTransport):
+            transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
         self._keeper.begin(self._chores, self._callbacks)
         self._unacknowledged.begin(self._chores)
 
-    def resume(self, callbacks: Chores, *, is_held: bool) -> None:
+    def resume(self, callbacks: BackgroundTasks, *, is_held: bool) -> None:
         """Restart renewals and unfinished releases on a new event loop.
 
         `is_held` is False if the old loop closed inside a `with` block. The holds are then lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
-        self._callbacks, self._chores = callbacks, Chores()
+        self._callbacks, self._chores = callbacks, BackgroundTasks()
         if not is_held:
             self.end("the event loop was closed while the lock was held", close=False)
             return
@@ -147,7 +147,7 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions = DEFAULTS,
-    ) -> Granted | Answer | None:
+    ) -> Granted | Response | None:
         """Request a lock and return the grant or the refusal, or None if the session ended first.
 
         May raise `Unreachable` or `UnknownOutcome`. An unknown outcome or a cancellation withdraws the request.
@@ -155,9 +155,9 @@ class Session:
         ids = self.ids
         request_id = ids.take()
         settled = ids.open[0] - 1
-        if request_id - settled >= REQUEST_SPREAD_MAX:
+        if request_id - settled >= RETAINED_OUTCOMES_MAX:
             self.retire()
-        first: Granted | Answer | FailedAttempt | None = None
+        first: Granted | Response | FailedAttempt | None = None
         sent = None
         try:
             # Fast path, unless the options set a request field that this entry does not encode.
@@ -199,8 +199,8 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Answer | FailedAttempt | None,
-    ) -> Granted | Answer | None:
+        first: Response | FailedAttempt | None,
+    ) -> Granted | Response | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         is_known = is_granted = False
         try:
@@ -224,7 +224,7 @@ class Session:
             is_known = True
             raise
         except UnknownOutcome as error:
-            message = f"{named(keys)} may have been acquired, and is being released in the background: {error}"
+            message = f"{describe_keys(keys)} may have been acquired, and is being released in the background: {error}"
             raise UnknownOutcome(message) from error
         else:
             return response
@@ -236,10 +236,10 @@ class Session:
             else:
                 self._unacknowledged.withdraw(request_id)
 
-    def _decode_grant(self, response: Answer) -> Granted:
+    def _decode_grant(self, response: Response) -> Granted:
         """Decode a grant; if it is malformed, end the session so that the lock does not stay held."""
         try:
-            return granted_by_body(response.sent_at, response.body)
+            return parse_grant_body(response.sent_at, response.body)
         except (KeyError, TypeError, ValueError) as error:
             self.end("the coordinator sent a grant that cannot be read")
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
@@ -253,7 +253,7 @@ class Session:
         if keeper.is_at_risk:
             keeper.warn(grant)
 
-    async def release(self, grant: Grant, holds: Holds) -> bool:
+    async def release(self, grant: Grant, holds: HoldRegistry) -> bool:
         """Leave one level of a grant, and release the lock at the outermost level.
 
         Returns True if the cluster acknowledged the release or an outer block still holds the lock. An unacknowledged or
@@ -294,7 +294,7 @@ class Session:
         return await self._release_with_retries(grant, first)
 
     async def _release_with_retries(
-        self, grant: Grant, first: Answer | FailedAttempt | None
+        self, grant: Grant, first: Response | FailedAttempt | None
     ) -> bool:
         """Retry a release on the general path. `first` is the fast path's outcome, if any."""
         request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
@@ -332,7 +332,7 @@ class Session:
 
     async def complete(
         self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None
-    ) -> Answer | None:
+    ) -> Response | None:
         """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.settle()
         entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
@@ -346,16 +346,20 @@ class Session:
             if isinstance(reply, list) and reply[0] == COMPLETE:
                 return None
             first = sent.outcome(reply)
-        response = await self.ask(
+        response = await self.request(
             bodies.CompleteBody(self.id, grant.token, result, retain_ms, keys), first
         )
         return None if response.code is None else response
 
-    async def ask(self, request: Request, first: Answer | FailedAttempt | None = None) -> Answer:
+    async def request(
+        self, request: Request, first: Response | FailedAttempt | None = None
+    ) -> Response:
         """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.settle()
         give_up_at = self._clock.now() + self._request_timeout
-        response = (await self._requester.ask(request, give_up_at=give_up_at, first=first)).response
+        response = (
+            await self._requester.request(request, give_up_at=give_up_at, first=first)
+        ).response
         self.end_if_gone(response)
         return response
 
@@ -392,7 +396,7 @@ class Session:
         self.expire_locally()
         self._callbacks.spawn(self._send_best_effort(request, self.lease.ttl), "give back")
 
-    def _send_waiting_acquire(self, entry: Entry, left: float) -> Sent | None:
+    def _send_waiting_acquire(self, entry: Entry, left: float) -> PendingCall | None:
         """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
         entry[5] = capped_wait_ms(left)
         sent = self._requester.send(entry, wait_attempt_timeout(left + self._request_timeout))
@@ -407,14 +411,14 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Answer | FailedAttempt | None,
+        first: Response | FailedAttempt | None,
     ) -> Coroutine[Any, Any, FinalResponse | None]:
         now = self._clock.now()
         request_for = partial(
             session_requests.build_acquire, self.id, self.ids, request_id, keys, context, options
         )
         if wait_until <= now:
-            return self._requester.ask(
+            return self._requester.request(
                 request_for(0), give_up_at=now + self._request_timeout, first=first
             )
         return self._requester.request_with_wait(
@@ -457,18 +461,18 @@ class Session:
             self._callbacks.call(grant._hooks.on_lost, grant)
         self.end_if_idle()
 
-    async def close(self, seconds: float, at_work: Collection[int] = ()) -> bool:
+    async def close(self, seconds: float, held_by_running_threads: Collection[int] = ()) -> bool:
         """Close the session within `seconds`, and return whether the cluster acknowledged it.
 
         The holds of threads that are still running are left to expire; the others are then released individually.
         """
-        is_at_work = not self._holds.keys().isdisjoint(at_work)
+        is_at_work = not self._holds.keys().isdisjoint(held_by_running_threads)
         releases: list[Request] = []
         for token, grant in self._holds.items():
-            if token not in at_work and grant._outcome is not None:
+            if token not in held_by_running_threads and grant._outcome is not None:
                 request = bodies.ReleaseBody(token, self.id, grant._outcome)
                 self._unacknowledged.outcomes[token] = request
-            elif token not in at_work and is_at_work:
+            elif token not in held_by_running_threads and is_at_work:
                 releases.append(bodies.ReleaseBody(token, self.id))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
         if is_at_work:
@@ -498,10 +502,10 @@ class Session:
                 self.handle_forced_release(token)
 
     def _unsubscribe(self, _: asyncio.Future[str]) -> None:
-        if isinstance(self._requester.transport, Telling):
-            self._requester.transport.tell_no_more(self.id)
+        if isinstance(self._requester.transport, PushTransport):
+            self._requester.transport.unsubscribe_session(self.id)
 
-    def end_if_gone(self, response: Answer) -> None:
+    def end_if_gone(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
         code = response.code
         if code in SESSION_GONE_CODES:

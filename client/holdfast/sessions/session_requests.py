@@ -12,8 +12,8 @@ from holdfast.protocol.requests import Request
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.attempts import Answer, FailedAttempt
     from holdfast.connection.requester import Requester
+    from holdfast.connection.transport import FailedAttempt, Response
     from holdfast.options import LockOptions
     from holdfast.sessions.lease import RequestIds
 
@@ -47,11 +47,11 @@ async def request_with_fallback(
     request: Request,
     give_up_at: float,
     ended: asyncio.Future[str] | None = None,
-    first: Answer | FailedAttempt | None = None,
-) -> Answer:
+    first: Response | FailedAttempt | None = None,
+) -> Response:
     """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
     response = (
-        await requester.ask(request, give_up_at=give_up_at, ended=ended, first=first)
+        await requester.request(request, give_up_at=give_up_at, ended=ended, first=first)
     ).response
     is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
@@ -62,4 +62,4 @@ async def request_with_fallback(
         request.token,
     )
     plain = bodies.ReleaseBody(request.token, request.session)
-    return (await requester.ask(plain, give_up_at=give_up_at, ended=ended)).response
+    return (await requester.request(plain, give_up_at=give_up_at, ended=ended)).response

@@ -19,7 +19,7 @@ from holdfast.sessions.lease_keeper import fail_over_and_back_off
 if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.protocol.requests import Request
-    from holdfast.runtime.background import Chores
+    from holdfast.runtime.background import BackgroundTasks
     from holdfast.sessions.lease import Lease, RequestIds
     from holdfast.sessions.lease_keeper import SessionPort
 
@@ -43,7 +43,7 @@ class CleanupRetrier:
         self.outcomes: dict[int, Request] = {}
         """The unacknowledged releases that carry an outcome, by token. A close must not overtake them."""
 
-    def begin(self, chores: Chores) -> None:
+    def begin(self, chores: BackgroundTasks) -> None:
         """Start on the running event loop, resuming the retries that an earlier loop left unfinished."""
         self._chores = chores
         for request_id in self._ids.unsettled():
@@ -86,7 +86,7 @@ class CleanupRetrier:
     async def _acknowledge_forced(self, token: int) -> None:
         request = bodies.ReleaseBody(token, self._session.id)
         # The expected response is `not_held`. The end of the session cancels the retries.
-        final = await self._requester.ask(request, give_up_at=math.inf)
+        final = await self._requester.request(request, give_up_at=math.inf)
         self._session.end_if_gone(final.response)
 
     async def _retry_until_acknowledged(self, request: Request) -> None:

@@ -25,7 +25,7 @@ from holdfast.stores.store_address import DirectServerAddress, StoreAddress, mem
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.connection.http import Transport
+    from holdfast.connection.transport import Transport
     from holdfast.runtime.clock import Clock
     from holdfast.stores.capabilities import Capabilities
 
@@ -75,7 +75,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
     if kind == "memory":
         return StoreAddress(url, mask_passwords(url), _memory_capabilities(url), fence_floor)
     if kind == "sqlite":
-        url = sql_address(url)
+        url = normalize_sql_url(url)
         shown = mask_passwords(url)
         _require_package("sqlalchemy", "sql", shown)
         if not url.partition(":///")[2].partition("?")[0] or re.search(":memory:|mode=memory", url):
@@ -84,7 +84,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
             )
         return StoreAddress(url, shown, capabilities.SQLITE, fence_floor)
     if kind == "postgresql":
-        url = sql_address(url)
+        url = normalize_sql_url(url)
         shown = mask_passwords(url)
         _require_package("sqlalchemy", "postgres", shown)
         driver = _scheme(url).partition("+")[2] or "psycopg"
@@ -103,7 +103,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
     raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
 
 
-def sql_address(url: str) -> str:
+def normalize_sql_url(url: str) -> str:
     """Normalize a SQLAlchemy URL: name the driver, make a SQLite path absolute, and escape `@` in the password.
 
     Raises:

@@ -133,7 +133,7 @@ def payload_mismatch() -> Refusal:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class DoneResult:
     """The result of finished work, and how long to keep it."""
 
     result: str
@@ -141,7 +141,7 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class StoreAcquire:
     """An acquire request to a SQL or Redis store."""
 
     session: str
@@ -229,7 +229,7 @@ class Store(Protocol):
         """Close a session, idempotently, and return the tokens that were released."""
         ...
 
-    async def acquire(self, request: Ask) -> Granted:
+    async def acquire(self, request: StoreAcquire) -> Granted:
         """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
         ...
 
@@ -263,12 +263,12 @@ class RecordStore(Protocol):
     """The additional operations of a store that supports `once` attempts and stored results."""
 
     async def complete(
-        self, session: str, token: int, done: Done, keys: Sequence[str] | None
+        self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold and close `keys` (default: the attempt's key, or else all). Return the retention left. Idempotent."""
         ...
 
-    async def resolve(self, key: str, token: int, done: Done | None) -> bool:
+    async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a key or mark it done. Return whether the hold `token` had left anything to resolve."""
         ...
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, NoAnswer
+from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, check_field_types
@@ -20,9 +20,9 @@ from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.views import closure_view, previous_view
 from holdfast.results import locks
-from holdfast.stores.base import Ask, Done, RecordStore, Refusal, Store
+from holdfast.stores.base import DoneResult, RecordStore, Refusal, Store, StoreAcquire
 from holdfast.table import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Cancel,
     Cancelled,
@@ -74,7 +74,7 @@ class StoreTransport:
         self._clock = clock
         self._is_closed = False
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the store; raise `Unsuitable` if the store does not support it."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
@@ -83,12 +83,12 @@ class StoreTransport:
             async with self._clock.timeout(seconds):
                 body = await self._dispatch(check_field_types(request))
         except Refusal as refusal:
-            return Answer(_refusal_body(refusal), sent_at, endpoint, refusal.code.value)
+            return Response(_refusal_body(refusal), sent_at, endpoint, refusal.code.value)
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
-            raise NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s") from error
-        return Answer(msgspec.to_builtins(body), sent_at, endpoint)
+            raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
+        return Response(msgspec.to_builtins(body), sent_at, endpoint)
 
     async def aclose(self) -> None:
         """Close the store's connections."""
@@ -152,7 +152,7 @@ class StoreTransport:
     async def _complete(self, operation: Complete) -> Completed:
         store = self._require_record_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
-        done = Done(operation.result, operation.retain_ms)
+        done = DoneResult(operation.result, operation.retain_ms)
         remaining_ms = await store.complete(operation.session, operation.token, done, keys)
         return Completed(operation.token, remaining_ms)
 
@@ -160,7 +160,7 @@ class StoreTransport:
         store = self._require_record_store("there is nothing to resolve")
         done = None
         if isinstance(operation, ResolveDone):
-            done = Done(operation.result, operation.retain_ms)
+            done = DoneResult(operation.result, operation.retain_ms)
         is_resolved = await store.resolve(operation.key, operation.token, done)
         if is_resolved:  # a store has no history that could keep the operator and the reason
             log.info(
@@ -172,17 +172,20 @@ class StoreTransport:
             )
         return Resolved(is_resolved)
 
-    def _build_acquire(self, operation: Acquire) -> Ask:
+    def _build_acquire(self, operation: Acquire) -> StoreAcquire:
         terms = operation.terms
         if terms.attempt is not None:
             self._require_record_store("it cannot run `once`, and no attempt was started")
-        if terms is not PLAIN and msgspec.structs.replace(terms, attempt=None) != PLAIN:
+        if (
+            terms is not DEFAULT_TERMS
+            and msgspec.structs.replace(terms, attempt=None) != DEFAULT_TERMS
+        ):
             self._raise_unsupported(
                 "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
             )
         if not isinstance(operation.request_id, int):
             raise _invalid_request_id()
-        return Ask(
+        return StoreAcquire(
             session=operation.session,
             request_id=operation.request_id,
             keys=operation.keys,
@@ -225,9 +228,9 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
-def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Answer:
+def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Response:
     """Convert a `Problem` to the error response that a transport returns."""
-    return Answer(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
+    return Response(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
 
 
 def _refusal_body(refusal: Refusal) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast.stores.base import Ask, Granted, superseded
+from holdfast.stores.base import Granted, StoreAcquire, superseded
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -69,7 +69,7 @@ class WaiterWakeups:
 
 
 async def wait_for_grant(
-    request: Ask,
+    request: StoreAcquire,
     poll: Callable[[bool], Awaitable[Granted | Queued]],
     *,
     wakes: WaiterWakeups,
@@ -104,7 +104,7 @@ async def wait_for_grant(
             )
             if outcome.blocked_ms is not None:
                 due = min(due, outcome.blocked_ms / 1000 + EXPIRY_MARGIN_SECONDS)
-            await event_or_time(event, clock, clock.now() + due)
+            await wait_for_event_or_deadline(event, clock, clock.now() + due)
             event.clear()
             pause = min(pause * 2, POLL_MAX_SECONDS)
             if wakes.by_request.get(name) is not event:
@@ -119,7 +119,7 @@ async def wait_for_grant(
             del wakes.by_number[number]
 
 
-async def event_or_time(event: asyncio.Event, clock: Clock, instant: float) -> None:
+async def wait_for_event_or_deadline(event: asyncio.Event, clock: Clock, instant: float) -> None:
     """Wait until `event` is set or the clock reaches `instant`."""
     if event.is_set():
         return

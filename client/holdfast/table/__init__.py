@@ -11,16 +11,16 @@ from holdfast.table.codec import (
     decode_operation,
     encode_entry,
     encode_operation,
-    level_of,
+    peek_format_level,
 )
 from holdfast.table.event_log import Block, EventLog, NoLongerKept, Record
 from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
 from holdfast.table.invariants import InvariantViolation, check_invariants
-from holdfast.table.levels import Levels
+from holdfast.table.levels import FormatLevelRange
 from holdfast.table.limits import Limits, Quota
 from holdfast.table.machine import Counts, Machine
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     Barrier,
@@ -47,7 +47,6 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import (
-    Blocked,
     Blocker,
     Cancelled,
     Checkpointed,
@@ -55,6 +54,7 @@ from holdfast.table.outcomes import (
     ClosedBy,
     ClosedView,
     Completed,
+    DeadlockEdge,
     Detached,
     Durations,
     Ended,
@@ -63,7 +63,6 @@ from holdfast.table.outcomes import (
     Granted,
     Holder,
     LockView,
-    Note,
     Outcome,
     Passed,
     Previous,
@@ -73,19 +72,19 @@ from holdfast.table.outcomes import (
     Renewed,
     Resolved,
     SessionOpened,
+    StoredCheckpoint,
     WaiterView,
     Withdrawn,
 )
 from holdfast.table.snapshot import SnapshotUnreadable
 
 __all__ = [
+    "DEFAULT_TERMS",
     "INCARNATION_MAX",
-    "PLAIN",
     "Acquire",
     "Attempt",
     "Barrier",
     "Block",
-    "Blocked",
     "Blocker",
     "Cancel",
     "Cancelled",
@@ -99,6 +98,7 @@ __all__ = [
     "CompleteKeys",
     "Completed",
     "Counts",
+    "DeadlockEdge",
     "Detached",
     "Durations",
     "Ended",
@@ -108,16 +108,15 @@ __all__ = [
     "ForceRelease",
     "ForceReleaseWithin",
     "ForceReleased",
+    "FormatLevelRange",
     "Granted",
     "Holder",
     "InvariantViolation",
-    "Levels",
     "Limits",
     "LockView",
     "Machine",
     "Malformed",
     "NoLongerKept",
-    "Note",
     "OpenSession",
     "Operation",
     "Origin",
@@ -140,6 +139,7 @@ __all__ = [
     "SessionOpened",
     "SetLease",
     "SnapshotUnreadable",
+    "StoredCheckpoint",
     "Terms",
     "WaiterView",
     "Withdraw",
@@ -151,5 +151,5 @@ __all__ = [
     "encode_entry",
     "encode_operation",
     "incarnation_of",
-    "level_of",
+    "peek_format_level",
 ]

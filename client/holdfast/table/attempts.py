@@ -38,7 +38,7 @@ def check_closure(state: State, closure: Closure, terms: Terms) -> Refused | Non
 
 def check_running_digest(state: State, attempt: Attempt) -> Refused | None:
     """Refuse an attempt whose key is held by an attempt with a different digest."""
-    hold = state.standing.get(attempt.key)
+    hold = state.occupants.get(attempt.key)
     running = hold.terms.attempt if type(hold) is Hold else None
     if running is not None and running.key == attempt.key and running.digest != attempt.digest:
         return payload_mismatch()

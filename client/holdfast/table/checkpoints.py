@@ -6,12 +6,12 @@ to new ones, so a program whose blocks often raise cannot exhaust the checkpoint
 
 from __future__ import annotations
 
-from holdfast.table.outcomes import Note, Refused
+from holdfast.table.outcomes import Refused, StoredCheckpoint
 from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 
 
-def store_checkpoint(state: State, keys: tuple[str, ...], note: Note) -> Refused | None:
+def store_checkpoint(state: State, keys: tuple[str, ...], note: StoredCheckpoint) -> Refused | None:
     """Store `note` for each key, evicting others as needed. A refusal changes nothing."""
     limits, stored = state.limits, state.checkpoints
     size = _size_of(note)
@@ -57,5 +57,5 @@ def keep_checkpoint(state: State, key: str, *, evictable: bool) -> None:
         state.evictable[key] = None
 
 
-def _size_of(note: Note) -> int:
+def _size_of(note: StoredCheckpoint) -> int:
     return len(note.value.encode())

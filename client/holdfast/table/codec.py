@@ -21,9 +21,9 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import astuple
 
-from holdfast.table.levels import HIGHEST, LEVEL_MAX, LOWEST
+from holdfast.table.levels import HIGHEST_LEVEL, LEVEL_MAX, LOWEST_LEVEL
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     REASON_CHARS_MAX,
     Acquire,
     Entry,
@@ -37,18 +37,18 @@ from holdfast.table.packing import MalformedData, pack, unpack
 
 EMPTY_ENTRY: Final = Entry(term=0, elapsed_ms=0, operations=())
 
-Encoded = msgspec.Raw
+EncodedOperation = msgspec.Raw
 """A msgpack-encoded operation."""
 
 
-Addressed = tuple[str, int, int, Encoded]
+EncodedWithOrigin = tuple[str, int, int, EncodedOperation]
 """An encoded operation with its origin: node name, boot number, sequence number, bytes."""
 
 T = TypeVar("T")
 
 
 class _Entry(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=True):
-    level: Annotated[int, msgspec.Meta(ge=LOWEST, le=HIGHEST)]
+    level: Annotated[int, msgspec.Meta(ge=LOWEST_LEVEL, le=HIGHEST_LEVEL)]
     term: Integer
     elapsed_ms: Integer
     operations: list[tuple[str, Integer, Integer, T]]
@@ -57,7 +57,7 @@ class _Entry(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_valid_entry: Final = msgspec.msgpack.Decoder(_Entry[Operation]).decode
-_decode_operation: Final[Callable[[Encoded | bytes], Operation]] = msgspec.msgpack.Decoder(
+_decode_operation: Final[Callable[[EncodedOperation | bytes], Operation]] = msgspec.msgpack.Decoder(
     Operation
 ).decode
 
@@ -72,24 +72,24 @@ _DECODE_ERRORS: Final = (ValueError, RecursionError)
 # --- operations -------------------------------------------------------------------------------------------------------
 
 
-def encode_operation(operation: Operation) -> Encoded:
+def encode_operation(operation: Operation) -> EncodedOperation:
     """Encode an operation as msgpack, omitting default lock terms."""
     fields: Operation | tuple[Any, ...] = operation
     if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
         fields = (_ACQUIRE_TAG, *values[:-1])
-        if (terms := operation.terms) is not PLAIN and terms != PLAIN:
+        if (terms := operation.terms) is not DEFAULT_TERMS and terms != DEFAULT_TERMS:
             fields += (encode_terms(terms),)
     try:
-        return Encoded(_encode(fields))
+        return EncodedOperation(_encode(fields))
     except UnicodeEncodeError:
-        return Encoded(pack(msgspec.to_builtins(fields)))
+        return EncodedOperation(pack(msgspec.to_builtins(fields)))
 
 
 _ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
 _LEVEL_1_TERMS_FIELDS: Final = 5
 
 
-def decode_operation(encoded: Encoded | bytes) -> Operation:
+def decode_operation(encoded: EncodedOperation | bytes) -> Operation:
     """Decode an operation, returning `Malformed` for invalid bytes."""
     try:
         return _decode_operation(encoded)
@@ -97,7 +97,7 @@ def decode_operation(encoded: Encoded | bytes) -> Operation:
         return _decode_leniently(encoded)
 
 
-def readable(encoded: Encoded) -> Encoded:
+def sanitize_operation(encoded: EncodedOperation) -> EncodedOperation:
     """Return an encoded operation that every replica can decode, replacing invalid bytes with `Malformed`."""
     try:
         _decode_operation(encoded)
@@ -106,7 +106,7 @@ def readable(encoded: Encoded) -> Encoded:
     return encoded
 
 
-def _decode_leniently(encoded: Encoded | bytes) -> Operation:
+def _decode_leniently(encoded: EncodedOperation | bytes) -> Operation:
     try:
         return _from_primitives(unpack(bytes(encoded)))
     except MalformedData as error:
@@ -135,10 +135,10 @@ def encode_terms(terms: Terms) -> list[Any]:
 def decode_terms(raw: object) -> Terms:
     """Convert decoded msgpack primitives to `Terms`, or raise `MalformedData`."""
     try:
-        terms = PLAIN if raw is None else msgspec.convert(raw, Terms)
+        terms = DEFAULT_TERMS if raw is None else msgspec.convert(raw, Terms)
     except _DECODE_ERRORS as error:
         raise MalformedData(f"terms: {error}") from error
-    return PLAIN if terms == PLAIN else terms
+    return DEFAULT_TERMS if terms == DEFAULT_TERMS else terms
 
 
 # --- entries ----------------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def encode_batch(
-    level: int, term: int, elapsed_ms: int, addressed: list[Addressed], wall_ms: int
+    level: int, term: int, elapsed_ms: int, addressed: list[EncodedWithOrigin], wall_ms: int
 ) -> bytes:
     """Encode a log entry from operations that are already encoded."""
     whole = (level, term, elapsed_ms, addressed, wall_ms)
@@ -199,7 +199,7 @@ def _decode_operations_separately(data: bytes) -> Entry:
     return Entry(pieces.term, pieces.elapsed_ms, operations, pieces.wall_ms, pieces.level)
 
 
-def level_of(data: bytes) -> int | None:
+def peek_format_level(data: bytes) -> int | None:
     """Return the format level of an encoded entry, even an unsupported one, or None if `data` is not an entry."""
     # Match a msgpack array of 4 to 15 elements followed by a small integer. Startup checks every entry, so skip decoding.
     is_entry = len(data) > 1 and 0x94 <= data[0] <= 0x9F and 1 <= data[1] <= LEVEL_MAX

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from holdfast.table.records import Closure, Session, Waiter
-from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
+from holdfast.table.swept_heap import STALE_ITEMS_SLACK, SweptHeap
 
 SESSION: Final = 0
 WAIT: Final = 1
@@ -84,7 +84,7 @@ class DeadlineHeap:
     def sweep(self) -> None:
         """Remove some stale heap items if they outnumber the current ones. Called after every log entry."""
         heap = self.heap
-        if len(heap.items) <= LEFT_OVERS_SLACK and not heap.aside:  # too small to need sweeping
+        if len(heap.items) <= STALE_ITEMS_SLACK and not heap.aside:  # too small to need sweeping
             return
         if not heap.is_swept(len(self._sessions) + len(self._waiters) + len(self._closures)):
             heap.sweep(self._filter_current, SWEEP_ITEMS_PER_ENTRY)

@@ -23,8 +23,8 @@ from typing import Final
 
 from holdfast.table.limits import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
-from holdfast.table.outcomes import Blocked
-from holdfast.table.records import Hold, Phase, Session, Waiter
+from holdfast.table.outcomes import DeadlockEdge
+from holdfast.table.records import Hold, Session, SharedPhase, Waiter
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
@@ -35,7 +35,7 @@ NO_WAITER: Final = 2**63
 
 def find_deadlock_cycle(
     state: State, session: Session, operation: Acquire, owner: str | None
-) -> tuple[Blocked, ...]:
+) -> tuple[DeadlockEdge, ...]:
     """Return the deadlock cycle that queueing this request would create, or an empty tuple.
 
     The search is depth-first and visits each task once.
@@ -58,7 +58,7 @@ def find_deadlock_cycle(
         0,
         0,
     )
-    stack: list[tuple[Waiter, tuple[Blocked, ...]]] = [(candidate, ())]
+    stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]] = [(candidate, ())]
     search = _DeadlockSearch(state)
     found = _search_for_cycle(state, search, stack, target)
     state.effort += search.steps
@@ -68,22 +68,22 @@ def find_deadlock_cycle(
 def _search_for_cycle(
     state: State,
     search: _DeadlockSearch,
-    stack: list[tuple[Waiter, tuple[Blocked, ...]]],
+    stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]],
     target: tuple[str, str],
-) -> tuple[Blocked, ...]:
+) -> tuple[DeadlockEdge, ...]:
     while stack and search.steps < DEADLOCK_STEPS_MAX:
         waiter, path = stack.pop()
         for key, hold in search.visit_blocking_holds(waiter):
             if hold.context is None:
                 continue
-            step = Blocked(waiter.session, waiter.context, waiter.owner, key, hold.token)
+            step = DeadlockEdge(waiter.session, waiter.context, waiter.owner, key, hold.token)
             task = (hold.session, hold.context)
             if task == target:
                 return (*path, step)
             stack += [(each, (*path, step)) for each in search.visit_task_waiters(task)]
         if state.tally.waiters_of_several:
             for key, ahead in search.visit_multi_key_waiters_ahead(waiter):
-                step = Blocked(waiter.session, waiter.context, waiter.owner, key, None)
+                step = DeadlockEdge(waiter.session, waiter.context, waiter.owner, key, None)
                 stack.append((ahead, (*path, step)))
     return ()
 
@@ -109,8 +109,8 @@ class _DeadlockSearch:
         for key in waiter.keys:
             if key in self.held:
                 continue
-            occupant = self.state.standing.get(key)
-            if type(occupant) is Phase and not self._is_blocked_by_all_readers(
+            occupant = self.state.occupants.get(key)
+            if type(occupant) is SharedPhase and not self._is_blocked_by_all_readers(
                 waiter, key, occupant
             ):
                 continue
@@ -121,7 +121,7 @@ class _DeadlockSearch:
                     return
                 yield key, hold
 
-    def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: Phase) -> bool:
+    def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: SharedPhase) -> bool:
         if phase.limit is not None:
             return phase.limit == 1
         return (
@@ -168,18 +168,20 @@ class _QueueSummary:
     multi_key_waiters: deque[Waiter]
 
 
-def holds_before(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
+def blocking_holds(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
     """Yield (key, hold) for each hold that must end before `waiter` can be granted."""
     for key in waiter.keys:
-        occupant = state.standing.get(key)
+        occupant = state.occupants.get(key)
         if type(occupant) is Hold:
             yield key, occupant
-        elif type(occupant) is Phase and _is_blocked_by_all_readers(state, waiter, key, occupant):
+        elif type(occupant) is SharedPhase and _is_blocked_by_all_readers(
+            state, waiter, key, occupant
+        ):
             for hold in occupant.holds.values():
                 yield key, hold
 
 
-def _is_blocked_by_all_readers(state: State, waiter: Waiter, key: str, phase: Phase) -> bool:
+def _is_blocked_by_all_readers(state: State, waiter: Waiter, key: str, phase: SharedPhase) -> bool:
     """Return whether all shared holds of `key` must end before `waiter` can be granted."""
     if phase.limit is not None:
         return phase.limit == 1

@@ -16,12 +16,12 @@ import hashlib
 from bisect import bisect_right
 from typing import Any, Final, Literal, NamedTuple
 
-from holdfast.table.limits import TRAIL_BLOCK_KEYS, TRAIL_BLOCK_RECORDS
+from holdfast.table.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 from holdfast.table.packing import pack, unpack
 
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 
-GENESIS: Final = bytes(32)
+GENESIS_HASH: Final = bytes(32)
 """The all-zero hash that precedes the first block of the hash chain."""
 
 RawRecord = tuple[Any, ...]
@@ -81,7 +81,7 @@ class EventLog:
     def __init__(self, blocks_max: int, bytes_max: int) -> None:
         self.blocks_max = blocks_max
         self.bytes_max = bytes_max
-        self.before = GENESIS  # the hash that the oldest kept block follows
+        self.before = GENESIS_HASH  # the hash that the oldest kept block follows
         self.blocks: list[Block] = []
         self.size = 0
         self.open: list[RawRecord] = []
@@ -111,7 +111,7 @@ class EventLog:
         records = self.open
         records.append(record)
         self.open_keys = named = self.open_keys + keys
-        if len(records) >= TRAIL_BLOCK_RECORDS or named >= TRAIL_BLOCK_KEYS:
+        if len(records) >= EVENT_BLOCK_RECORDS or named >= EVENT_BLOCK_KEYS:
             self._seal_block()
 
     def _seal_block(self) -> None:
@@ -166,7 +166,7 @@ class EventLog:
         )
         return found + [_build_record(revision, raw) for revision, raw in open_records]
 
-    def of_key(self, key: str, after: int) -> list[Record]:
+    def events_of_key(self, key: str, after: int) -> list[Record]:
         """Return all retained events of `key` after revision `after`."""
         return self.search_key_events(key, after, len(self.blocks))[0]
 

@@ -14,10 +14,10 @@ from msgspec import Struct
 
 from holdfast import wire
 from holdfast.table.attempts import check_result_capacity
-from holdfast.table.levels import ATTEMPTS
+from holdfast.table.levels import ATTEMPTS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX, KEY_CHARS_WITHIN_BYTE_LIMIT
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     CloseSession,
@@ -55,7 +55,7 @@ def apply_or_defer(
     hold and grants the key to the first waiter. Both share the granting code at the end of the loop. This is a single function
     because calls and repeated lookups took half of the time.
     """
-    sessions, holds, standing, queues = state.sessions, state.holds, state.standing, state.queues
+    sessions, holds, occupants, queues = state.sessions, state.holds, state.occupants, state.queues
     checkpoints, history, event_log = state.checkpoints, state.history, state.event_log
     limits, tally, totals = state.limits, state.tally, state.totals
     now_ms, wall_ms = state.cluster_time_ms, state.wall_ms
@@ -72,7 +72,7 @@ def apply_or_defer(
                 or not 0 < len(key) <= KEY_CHARS_WITHIN_BYTE_LIMIT
                 or not key.isprintable()
                 or (
-                    (terms := operation.terms) is not PLAIN
+                    (terms := operation.terms) is not DEFAULT_TERMS
                     and not _is_first_attempt(state, key, terms)
                 )
                 or (
@@ -82,12 +82,12 @@ def apply_or_defer(
                     )
                 )
                 or not 0 <= operation.wait_ms <= limits.wait_ms_max
-                or len(standing) + tally.keys_waited >= limits.keys_held_max
+                or len(occupants) + tally.keys_waited >= limits.keys_held_max
                 or state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX
             ):
                 yield addressed
                 continue
-            waits, session = key in standing or key in queues, sessions.get(operation.session)
+            waits, session = key in occupants or key in queues, sessions.get(operation.session)
             if session is None:
                 session = None if waits else _open_implicit_session(state, operation)
                 if session is None:
@@ -141,14 +141,14 @@ def apply_or_defer(
                 hold is None
                 or len(keys := hold.keys) != 1
                 or (key := keys[0]) in checkpoints
-                or hold.terms is not PLAIN
+                or hold.terms is not DEFAULT_TERMS
                 or (key in queues and not _can_grant_next_waiter(state, key))
             ):
                 yield addressed
                 continue
             token, name, context = hold.token, hold.session, hold.context
             session = sessions[name]
-            del holds[token], session.holds[token], standing[key]
+            del holds[token], session.holds[token], occupants[key]
             if context is not None and (tasks := session.tasks) is not None:
                 left = tasks[context] - 1
                 if left:
@@ -171,7 +171,7 @@ def apply_or_defer(
             waiter = next(iter(queues[key].values()))
             dequeue(state, waiter)
             session, origin = sessions[waiter.session], waiter.attachment
-            keys, owner, context, terms = waiter.keys, waiter.owner, waiter.context, PLAIN
+            keys, owner, context, terms = waiter.keys, waiter.owner, waiter.context, DEFAULT_TERMS
             request_id, waited_ms = waiter.request_id, now_ms - waiter.since_ms
             if request_id is not None and session.requests is not None:
                 by_id = session.requests.by_id
@@ -179,8 +179,8 @@ def apply_or_defer(
         token = state.last_token = state.last_token + 1
         totals.grants += 1
         hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
-        holds[token] = session.holds[token] = standing[key] = hold
-        if terms is not PLAIN:
+        holds[token] = session.holds[token] = occupants[key] = hold
+        if terms is not DEFAULT_TERMS:
             tally.attempts_held += 1
         if context is not None:
             tasks = session.tasks
@@ -203,12 +203,12 @@ def _is_first_attempt(state: State, key: str, terms: Terms) -> bool:
     attempt = terms.attempt
     return (
         attempt is not None
-        and state.level >= ATTEMPTS
+        and state.level >= ATTEMPTS_LEVEL
         and terms == Terms(attempt=attempt)
         and attempt.key == key
         and 0 < len(attempt.digest) <= wire.DIGEST_BYTES_MAX // 4
         and attempt.digest.isprintable()
-        and key not in state.standing
+        and key not in state.occupants
         and key not in state.queues
         and check_result_capacity(state, 1, wire.RESULT_BYTES_MAX) is None
     )
@@ -260,7 +260,7 @@ def _can_enqueue(state: State, session: Session, operation: Acquire) -> bool:
     """
     key, limits, tasks = operation.keys[0], state.limits, session.tasks
     return (
-        type(state.standing.get(key)) is Hold
+        type(state.occupants.get(key)) is Hold
         and operation.wait_ms > 0
         and not (tasks and operation.context in tasks)
         and len(state.waiters) < limits.waiters_max
@@ -275,7 +275,7 @@ def _can_grant_next_waiter(state: State, key: str) -> bool:
     """
     waiter = next(iter(state.queues[key].values()))
     return (
-        waiter.terms is PLAIN
+        waiter.terms is DEFAULT_TERMS
         and len(waiter.keys) == 1
         and not state.sessions[waiter.session].implicit
         and state.last_token & INCARNATION_TOKENS_MAX != INCARNATION_TOKENS_MAX

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from holdfast.table.limits import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
-from holdfast.table.swept_heap import LEFT_OVERS_SLACK, SweptHeap
+from holdfast.table.swept_heap import STALE_ITEMS_SLACK, SweptHeap
 
 SWEEP_ITEMS_PER_KEY: Final = 4
 """Stale heap items examined for each key whose hold ends."""
 
-UNRANKED_MAX: Final = 2_000
+EVICTION_HEAP_THRESHOLD: Final = 2_000
 """The number of keys above which the eviction heap is built, which takes about a millisecond."""
 
 
@@ -50,7 +50,7 @@ class History:
         self.ended_sessions_max = limits.ended_sessions_max
         self.previous: dict[str, Previous] = {}
         self.previous_heap: SweptHeap[tuple[int, str]] | None = None  # built on demand
-        self.unranked_max = min(UNRANKED_MAX, self.previous_max)
+        self.unranked_max = min(EVICTION_HEAP_THRESHOLD, self.previous_max)
         self.horizon = 0
         self.endings: dict[int, tuple[str, Ended]] = {}
         self.ending_order: deque[int] = deque()
@@ -88,7 +88,7 @@ class History:
             heap = self._build_eviction_heap()
         while len(previous) > self.previous_max:
             self._drop_oldest(heap)
-        if heap.aside or len(heap.items) > 2 * len(previous) + LEFT_OVERS_SLACK:
+        if heap.aside or len(heap.items) > 2 * len(previous) + STALE_ITEMS_SLACK:
             heap.sweep(self._filter_current, SWEEP_ITEMS_PER_KEY * len(keys))
 
     def _build_eviction_heap(self) -> SweptHeap[tuple[int, str]]:

@@ -9,7 +9,7 @@ from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import store_checkpoint
 from holdfast.table.endings import completable_keys
 from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, Origin
-from holdfast.table.outcomes import Checkpointed, Completed, Note, Refused
+from holdfast.table.outcomes import Checkpointed, Completed, Refused, StoredCheckpoint
 from holdfast.table.records import Closure, Hold
 from holdfast.table.refusals import conflict, not_held
 from holdfast.table.rules import remove_session
@@ -79,7 +79,7 @@ def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Outcome
         out.append((origin, Checkpointed(hold.token)))
         return
     if refusal is None and hold is not None:
-        note = Note(hold.token, operation.value, operation.number or 0)
+        note = StoredCheckpoint(hold.token, operation.value, operation.number or 0)
         refusal = store_checkpoint(state, completable_keys(hold), note)
     out.append((origin, refusal or Checkpointed(operation.token)))
 

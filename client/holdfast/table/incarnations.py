@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits import INCARNATION_BITS
-from holdfast.table.records import Phase
+from holdfast.table.records import SharedPhase
 from holdfast.table.rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import run_all_steps
@@ -83,6 +83,6 @@ def _raise_fences(state: State, fence: int) -> None:
     Time 0: the backup contains a reader with fence 3. Time 1: the reader releases, and a writer shows token 9 to the resource.
     Time 2: the restore keeps the reader. Time 3: a new reader joins it; with fence 3, the resource would reject that reader.
     """
-    for occupant in state.standing.values():
-        if isinstance(occupant, Phase):
+    for occupant in state.occupants.values():
+        if isinstance(occupant, SharedPhase):
             occupant.fence = fence

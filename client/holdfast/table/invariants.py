@@ -12,7 +12,7 @@ from holdfast.table import attempts, quotas
 from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.records import Closure, Hold, Phase, Session
+from holdfast.table.records import Closure, Hold, Session, SharedPhase
 from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import is_joinable
 
@@ -55,28 +55,28 @@ def _check_holds(state: State) -> None:
         session = state.sessions[hold.session]
         _require(session.holds.get(token) is hold, f"hold {token} is missing from its session")
         for key in hold.keys:
-            occupant = state.standing.get(key)
+            occupant = state.occupants.get(key)
             if hold.terms.mode == "exclusive":
                 _require(occupant is hold, f"exclusive hold {token} does not own all its keys (G1)")
             else:
-                shares = isinstance(occupant, Phase) and occupant.holds.get(token) is hold
+                shares = isinstance(occupant, SharedPhase) and occupant.holds.get(token) is hold
                 _require(shares, f"shared hold {token} is missing from one of its keys")
         last = token
     _require(last <= state.last_token, "a hold has a token not yet issued (G2)")
 
 
 def _check_key_occupants(state: State) -> None:
-    for key, occupant in state.standing.items():
+    for key, occupant in state.occupants.items():
         if isinstance(occupant, Hold):
             live = state.holds.get(occupant.token) is occupant and key in occupant.keys
             _require(live, "a key refers to a hold that does not hold it")
-        elif isinstance(occupant, Phase):
+        elif isinstance(occupant, SharedPhase):
             _check_phase(state, key, occupant)
         else:
             _require(state.closures.get(key) is occupant, "a closed key is not indexed")
 
 
-def _check_phase(state: State, key: str, phase: Phase) -> None:
+def _check_phase(state: State, key: str, phase: SharedPhase) -> None:
     _require(len(phase.holds) > 0, "a key in shared mode has no holders")
     within = phase.limit is None or len(phase.holds) <= phase.limit
     _require(within, "a semaphore has more holders than permits (G1)")
@@ -92,7 +92,7 @@ def _check_phase(state: State, key: str, phase: Phase) -> None:
 
 def _check_closures(state: State) -> None:
     for key, closure in state.closures.items():
-        _require(key == closure.key and state.standing.get(key) is closure, "a closed key is open")
+        _require(key == closure.key and state.occupants.get(key) is closure, "a closed key is open")
         timeless = closure.deadline_ms is None
         _require(timeless == (closure.by == "in_doubt"), "closed key: deadline does not match kind")
         if closure.deadline_ms is not None:
@@ -136,9 +136,9 @@ def _check_waiters(state: State) -> None:
         _require(len(queue) > 0, "an empty wait queue was not deleted")
         _require(list(queue) == sorted(queue), "a wait queue is not in log order (G5)")
         limits = {waiter.terms.limit for waiter in queue.values()}
-        occupant = state.standing.get(key)
-        if isinstance(occupant, Hold | Phase):
-            limits.add(occupant.limit if isinstance(occupant, Phase) else None)
+        occupant = state.occupants.get(key)
+        if isinstance(occupant, Hold | SharedPhase):
+            limits.add(occupant.limit if isinstance(occupant, SharedPhase) else None)
         _require(len(limits) == 1, "requests for a key disagree on its limit")
         queued_total += len(queue)
     _require(queued_total == state.tally.keys_waited, "a queue contains a removed waiter")
@@ -152,7 +152,7 @@ def _check_no_grantable_waiter(state: State) -> None:
         blocked = any(
             next(iter(state.queues[key])) != number
             or (
-                (occupant := state.standing.get(key)) is not None
+                (occupant := state.occupants.get(key)) is not None
                 and not is_joinable(occupant, waiter.terms)
             )
             for key in waiter.keys
@@ -283,7 +283,7 @@ def _check_event_log(state: State) -> None:
 def _check_limits(state: State) -> None:
     limits, history = state.limits, state.history
     _require(len(state.sessions) <= limits.sessions_max, "sessions_max")
-    keys = len(state.standing) + state.tally.keys_waited
+    keys = len(state.occupants) + state.tally.keys_waited
     _require(keys <= limits.keys_held_max, "keys_held_max")
     _require(len(state.waiters) <= limits.waiters_max, "waiters_max")
     longest = max((len(queue) for queue in state.queues.values()), default=0)

@@ -12,7 +12,7 @@ from holdfast.table.records import Hold, Session
 from holdfast.table.refusals import conflict, not_held
 from holdfast.table.rules import remove_session
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.table import check_token_available, end_hold, grant, remaining_of
+from holdfast.table.table import check_token_available, end_hold, grant, remaining_lease_ms
 from holdfast.table.validation import check_acquire, check_new_session
 
 
@@ -37,7 +37,7 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeLis
     session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
     if session.deadline_ms < session.scheduled_ms:
         state.deadlines.add_session(session)
-    out.append((origin, Renewed(remaining_of(state, session))))
+    out.append((origin, Renewed(remaining_lease_ms(state, session))))
 
 
 def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: OutcomeList) -> None:

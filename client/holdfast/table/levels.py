@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation
 
-LOWEST: Final = 1
+LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST: Final = 5
+HIGHEST_LEVEL: Final = 5
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -48,35 +48,35 @@ LEVEL_MAX: Final = 100
 BOUNDED_REFUSALS_LEVEL: Final = 3
 """The format level from which a refusal lists a bounded number of holders."""
 
-MEMBERS_CHANGE: Final = 4
+MEMBERSHIP_CHANGES_LEVEL: Final = 4
 """The format level from which the log and snapshots record cluster membership."""
 
-ATTEMPTS: Final = 5
+ATTEMPTS_LEVEL: Final = 5
 """The format level that adds attempts and failed holds, and lets a cancelled grant leave its keys unchanged."""
 
-NEEDED: Final[Mapping[type[Operation], int]] = {
+OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     ForceReleaseWithin: 3,
     SetLease: 3,
     ReplaceHold: 3,
-    ReleaseWithOutcome: ATTEMPTS,
-    CompleteKeys: ATTEMPTS,
-    ResolveDone: ATTEMPTS,
+    ReleaseWithOutcome: ATTEMPTS_LEVEL,
+    CompleteKeys: ATTEMPTS_LEVEL,
+    ResolveDone: ATTEMPTS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 
 
 @dataclass(frozen=True, slots=True)
-class Levels:
+class FormatLevelRange:
     """The inclusive range of format levels that a node supports.
 
     `held` is true if the configuration caps `highest`.
     """
 
-    lowest: int = LOWEST
-    highest: int = HIGHEST
+    lowest: int = LOWEST_LEVEL
+    highest: int = HIGHEST_LEVEL
     held: bool = False
 
-    def why_not(self, level: int) -> str | None:
+    def explain_unsupported(self, level: int) -> str | None:
         """Return why a format level is unsupported, as a phrase to follow a file's name, or None if it is supported."""
         if self.lowest <= level <= self.highest:
             return None
@@ -96,11 +96,11 @@ class Levels:
         )
 
 
-KNOWN: Final = Levels()
+SUPPORTED_LEVELS: Final = FormatLevelRange()
 
 
-def needed(operation: Operation) -> int:
+def required_level(operation: Operation) -> int:
     """Return the minimum format level that supports an operation."""
     if type(operation) is Acquire and operation.terms.attempt is not None:
-        return ATTEMPTS
-    return NEEDED.get(type(operation), LOWEST)
+        return ATTEMPTS_LEVEL
+    return OPERATION_LEVELS.get(type(operation), LOWEST_LEVEL)

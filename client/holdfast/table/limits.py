@@ -33,10 +33,10 @@ NODE_CHARS_MAX: Final = 64
 ORIGINS_MAX: Final = 1_024
 """The maximum number of sending nodes tracked, which keeps a corrupt log from growing the table."""
 
-TRAIL_BLOCK_RECORDS: Final = 256
+EVENT_BLOCK_RECORDS: Final = 256
 """Events per block of the event log: enough to amortize hashing, few enough to decode at once."""
 
-TRAIL_BLOCK_KEYS: Final = 1_024
+EVENT_BLOCK_KEYS: Final = 1_024
 """The number of keys at which an event log block is sealed early, since keys dominate its size."""
 
 REPORTED_HOLDERS_MAX: Final = 100
@@ -118,7 +118,7 @@ class Limits:
     """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
 
 
-LATER: Final[frozenset[str]] = frozenset()
+LIMITS_ADDED_LATER: Final[frozenset[str]] = frozenset()
 """The names of limits that older versions do not have.
 
 Such a limit enters the digest only if it differs from its default, so adjacent versions agree unless it is set.
@@ -132,6 +132,6 @@ def digest(limits: Limits) -> bytes:
     hashed = {
         name: value
         for name, value in values.items()
-        if name not in LATER or value != defaults[name]
+        if name not in LIMITS_ADDED_LATER or value != defaults[name]
     }
     return hashlib.blake2b(repr(sorted(hashed.items())).encode(), digest_size=16).digest()

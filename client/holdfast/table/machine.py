@@ -69,7 +69,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
-from holdfast.table.scanning import IN_USE, Scan, closed_by
+from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_all_steps, steps_for_spent_effort
 from holdfast.table.table import holds_on
@@ -140,10 +140,10 @@ class Machine:
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
         """Apply one log entry and return its outcomes in order, each with the origin that receives it."""
         out: OutcomeList = []
-        run_all_steps(self.applying(entry, out))
+        run_all_steps(self.apply_in_steps(entry, out))
         return out
 
-    def applying(self, entry: Entry, out: list[tuple[Origin, Outcome]]) -> Steps:
+    def apply_in_steps(self, entry: Entry, out: list[tuple[Origin, Outcome]]) -> Steps:
         """Apply one log entry in steps of a few microseconds, appending outcomes to `out`.
 
         The machine must not be read until the iterator is exhausted.
@@ -160,7 +160,10 @@ class Machine:
             yield from rules.expire(state, record, out) or ()
             yield
         for origin, operation in fast_path.apply_or_defer(state, rest, out):
-            if state.level < levels.HIGHEST and levels.needed(operation) > state.level:
+            if (
+                state.level < levels.HIGHEST_LEVEL
+                and levels.required_level(operation) > state.level
+            ):
                 # Refuse the operation exactly as an older version would.
                 rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
                 continue
@@ -261,7 +264,7 @@ class Machine:
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
-        scan = self._run_scan(Scan(closed_by(by), (prefix,), after, limit))
+        scan = self._run_scan(Scan(closed_key_filter(by), (prefix,), after, limit))
         return [self.closure(key) for key in scan.keys], scan.following
 
     def _run_scan(self, scan: Scan) -> Scan:
@@ -278,7 +281,7 @@ class Machine:
 
         This reads part of the event log and is meant for diagnosis. `shown_max` limits the holders and waiters listed.
         """
-        return views.explanation(self.state, key, shown_max)
+        return views.explain_key(self.state, key, shown_max)
 
     def is_current(self, key: str, token: int) -> bool:
         """Return whether `token` currently holds `key`."""
@@ -312,7 +315,7 @@ class Machine:
         """Return whether a session is recorded as ended. Unknown and evicted sessions give False."""
         return session in self.state.history.ended_sessions
 
-    def forced_of(self, session: str) -> tuple[int, ...]:
+    def forced_tokens_of(self, session: str) -> tuple[int, ...]:
         """Return the force-released tokens of a session that its client has not yet acknowledged by releasing them."""
         record = self.state.sessions.get(session)
         return () if record is None or record.forced is None else tuple(record.forced)
@@ -345,7 +348,7 @@ class Machine:
         return Counts(
             sessions=len(state.sessions),
             holds=len(state.holds),
-            keys=len(state.standing) - len(state.closures),
+            keys=len(state.occupants) - len(state.closures),
             waiters=len(state.waiters),
             delayed=state.tally.closed["delay"],
             in_doubt=state.tally.closed["in_doubt"],
@@ -380,7 +383,7 @@ class Machine:
     @classmethod
     def restore(cls, data: bytes, limits: Limits = Limits()) -> Machine:  # noqa: B008 -- frozen
         """Build a machine from a snapshot, or raise `SnapshotUnreadable`."""
-        steps = cls.restoring(data, limits)
+        steps = cls.restore_in_steps(data, limits)
         while True:
             try:
                 next(steps)
@@ -389,7 +392,7 @@ class Machine:
                 return machine
 
     @classmethod
-    def restoring(cls, data: bytes, limits: Limits) -> Generator[None, None, Machine]:
+    def restore_in_steps(cls, data: bytes, limits: Limits) -> Generator[None, None, Machine]:
         """Build a machine from a snapshot in steps of a few milliseconds. The generator returns the machine."""
         machine = cls(limits)
         machine.state = yield from snapshot.decode_state(data, limits)

@@ -67,7 +67,7 @@ class Terms(_LogStruct, frozen=True):
     attempt: Attempt | None = None
 
 
-PLAIN: Final = Terms()
+DEFAULT_TERMS: Final = Terms()
 """The default terms: an exclusive lock without options. Hot paths compare against it by identity."""
 
 
@@ -115,7 +115,7 @@ class Acquire(_LogStruct, tag=4, frozen=True):
     settled: Integer | None = None
     owner: str | None = None
     context: str | None = None
-    terms: Terms = PLAIN
+    terms: Terms = DEFAULT_TERMS
 
 
 class Release(_LogStruct, tag=5, frozen=True):

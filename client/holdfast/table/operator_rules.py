@@ -14,7 +14,7 @@ from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, 
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.records import Closure, Hold, Session
 from holdfast.table.refusals import forbidden, limit_reached, not_held
-from holdfast.table.rules import close_after, remove_session
+from holdfast.table.rules import close_keys_after_hold, remove_session
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
@@ -58,7 +58,7 @@ def _force_release_steps(
         session = state.sessions[hold.session]
         end_hold(state, session, hold, "forced", floor, (operation.operator, operation.reason))
         _record_forced_token(session, hold)
-        yield from close_after(state, hold, "forced", changed, out)
+        yield from close_keys_after_hold(state, hold, "forced", changed, out)
         if session.implicit:
             remove_session(state, session, "forced")
         yield
@@ -117,7 +117,7 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
     key, token = operation.key, operation.token
     closure = state.closures.get(key)
     is_closed = closure is not None and closure.token == token
-    hold = state.standing.get(key)
+    hold = state.occupants.get(key)
     # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
     is_recovering = type(hold) is Hold and hold.doubt is not None and hold.doubt.key == key
     was_unclean = not is_recovering and state.history.resolve(key, token)
@@ -163,7 +163,7 @@ def resolve_done(
 
 def _resolvable_ending(state: State, key: str, token: int) -> Ended | None:
     """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
-    occupant = state.standing.get(key)
+    occupant = state.occupants.get(key)
     if occupant is not None:
         return occupant.ended if type(occupant) is Closure and occupant.token == token else None
     if not state.history.is_unfinished(key):
@@ -179,7 +179,7 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
         return check_result_capacity(
             state, int(not has_record), size - len((closure.result or "").encode())
         )
-    if len(state.standing) + state.tally.keys_waited >= keys_max:
+    if len(state.occupants) + state.tally.keys_waited >= keys_max:
         return limit_reached("keys_held_max", keys_max, "keys held or waited for")
     return check_result_capacity(state, 1, size)
 

@@ -11,7 +11,7 @@ from holdfast.table.limits import NODE_CHARS_MAX, ORIGINS_MAX
 from holdfast.table.operations import Origin
 
 
-class OriginBook:
+class OriginDeduplicator:
     """The last applied boot and sequence number of each node, for deduplicating operations."""
 
     __slots__ = ("last",)

@@ -33,7 +33,7 @@ class Previous(Value, frozen=True, gc=False):
     unclean: bool | None = None
 
 
-class Note(Value, frozen=True, gc=False):
+class StoredCheckpoint(Value, frozen=True, gc=False):
     """A stored checkpoint: the token that wrote it, its value, and its number (0 if none was given)."""
 
     token: int
@@ -55,7 +55,7 @@ class ClosedView(Value, frozen=True, gc=False):
     result: str | None = None
 
 
-class Blocked(Value, frozen=True, gc=False):
+class DeadlockEdge(Value, frozen=True, gc=False):
     """One edge of a deadlock cycle: a task that waits for `key`.
 
     The next task in the cycle holds the key with `token` or, if `token` is None, is queued ahead.
@@ -105,7 +105,7 @@ class LockView(Value, frozen=True, gc=False):
     holders: tuple[Holder, ...]
     waiters: tuple[WaiterView, ...]
     closed: ClosedView | None = None
-    checkpoint: Note | None = None
+    checkpoint: StoredCheckpoint | None = None
     previous: Previous | None = None
     more_holders: int = 0
     more_waiters: int = 0
@@ -181,7 +181,7 @@ class Granted(Value, frozen=True, gc=False):
     remaining_ms: int
     previous: tuple[Previous | None, ...]
     previous_horizon: int
-    checkpoints: tuple[Note | None, ...] = ()
+    checkpoints: tuple[StoredCheckpoint | None, ...] = ()
     limit: int | None = None
     recovering: int | None = None
 
@@ -261,7 +261,7 @@ class Refused(Value, frozen=True, gc=False):
     holders: tuple[Holder, ...] = ()
     queue_length: int = 0
     closed: ClosedView | None = None
-    cycle: tuple[Blocked, ...] = ()
+    cycle: tuple[DeadlockEdge, ...] = ()
     more_holders: int = 0
 
 

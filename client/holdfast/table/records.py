@@ -16,7 +16,7 @@ from typing import final
 from msgspec import Struct
 
 from holdfast.table.operations import Origin, Terms
-from holdfast.table.outcomes import ClosedBy, Ended, Granted, Note, Previous, Refused
+from holdfast.table.outcomes import ClosedBy, Ended, Granted, Previous, Refused, StoredCheckpoint
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str
@@ -42,7 +42,7 @@ class Hold(Struct, eq=False, gc=False):
 
 
 @final
-class Phase(Struct, eq=False):
+class SharedPhase(Struct, eq=False):
     """The concurrent shared holds of one key, by token.
 
     `fence` is the token of the hold that opened the phase. `limit` is the number of permits of a semaphore.
@@ -102,7 +102,7 @@ class StoredRequest(Struct, eq=False, gc=False):
     refused: Refused | None = None
     previous: tuple[Previous | None, ...] = ()
     previous_horizon: int = 0
-    checkpoints: tuple[Note | None, ...] = ()
+    checkpoints: tuple[StoredCheckpoint | None, ...] = ()
 
 
 def granted_request(fingerprint: Fingerprint | None, hold: Hold, granted: Granted) -> StoredRequest:

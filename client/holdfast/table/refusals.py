@@ -6,7 +6,7 @@ level.
 
 from __future__ import annotations
 
-from holdfast.table.outcomes import Blocked, ClosedView, Ended, Holder, Refused
+from holdfast.table.outcomes import ClosedView, DeadlockEdge, Ended, Holder, Refused
 from holdfast.wire import Code
 
 
@@ -62,7 +62,7 @@ def payload_mismatch() -> Refused:
     return Refused(Code.PAYLOAD_MISMATCH, "the key was first used with different arguments")
 
 
-def deadlock(cycle: tuple[Blocked, ...]) -> Refused:
+def deadlock(cycle: tuple[DeadlockEdge, ...]) -> Refused:
     """Build the refusal for a request whose wait would deadlock."""
     return Refused(Code.DEADLOCK, "waiting for this would close a circle of waits", cycle=cycle)
 

@@ -22,7 +22,13 @@ from holdfast.table.records import (
 from holdfast.table.refusals import conflict, limit_reached, not_held, wait_ended
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
-from holdfast.table.table import dequeue, fence_of, promote_waiters, queue_position, remaining_of
+from holdfast.table.table import (
+    dequeue,
+    fence_of,
+    promote_waiters,
+    queue_position,
+    remaining_lease_ms,
+)
 
 
 def fingerprint_of(operation: Acquire) -> Fingerprint:
@@ -108,7 +114,7 @@ def _cancel_settled_waiters(
     yield from promote_waiters(state, changed, out) or ()
 
 
-def repeat(
+def replay_outcome(
     state: State,
     origin: Origin,
     operation: Acquire,
@@ -137,7 +143,7 @@ def repeat(
             hold.keys,
             hold.terms.mode,
             session.id,
-            remaining_of(state, session),
+            remaining_lease_ms(state, session),
             request.previous,
             request.previous_horizon,
             request.checkpoints,

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from holdfast.table import attempts, quotas
 from holdfast.table.closed_views import closed_view
 from holdfast.table.deadlocks import find_deadlock_cycle
-from holdfast.table.levels import ATTEMPTS, BOUNDED_REFUSALS_LEVEL
+from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL
 from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.operations import (
     Acquire,
@@ -67,12 +67,13 @@ from holdfast.table.repeats import (
     delete_settled_requests,
     fingerprint_of,
     is_settled,
-    repeat,
+    replay_outcome,
     store_request,
 )
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
+    are_keys_available,
     check_grant,
     check_token_available,
     close_key,
@@ -81,12 +82,11 @@ from holdfast.table.table import (
     end_hold,
     enqueue,
     grant,
-    is_open,
     list_holders,
     longest_queue,
     promote_waiters,
     refuse_waiter,
-    remaining_of,
+    remaining_lease_ms,
     reopen_key,
 )
 from holdfast.table.validation import (
@@ -122,7 +122,7 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         state.deadlines.add_session(session)
         if state.limits.quotas:
             quotas.count_session(state, session, 1)
-    opened = SessionOpened(session.id, session.ttl_ms, remaining_of(state, session), created)
+    opened = SessionOpened(session.id, session.ttl_ms, remaining_lease_ms(state, session), created)
     out.append((origin, opened))
 
 
@@ -168,13 +168,13 @@ def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) 
         yield
     for hold in list(session.holds.values()):
         end_hold(state, session, hold, ended)
-        yield from close_after(state, hold, ended, changed, out)
+        yield from close_keys_after_hold(state, hold, ended, changed, out)
         yield
     remove_session(state, session, ended)
     yield from promote_waiters(state, changed, out) or ()
 
 
-def close_after(
+def close_keys_after_hold(
     state: State,
     hold: Hold,
     ended: Ended,
@@ -274,7 +274,7 @@ def _replay_or_acquire(
         if request_id is not None and cache is not None:
             request = cache.by_id.get(request_id)
             if request is not None:
-                repeat(state, origin, operation, session, request, out)
+                replay_outcome(state, origin, operation, session, request, out)
                 return
             if is_settled(cache, request_id):
                 detail = "the request id was already settled (acknowledged); use a higher one"
@@ -288,7 +288,7 @@ def _replay_or_acquire(
         if refusal is not None:
             out.append((origin, refusal))
             return
-    refusal = _decide(state, origin, operation, session, out)
+    refusal = _grant_or_enqueue(state, origin, operation, session, out)
     if refusal is not None:
         if request_id is not None and session is not None:
             request = StoredRequest(fingerprint_of(operation), refused=refusal)
@@ -312,7 +312,7 @@ def _check_acquire_session(
     return None
 
 
-def _decide(
+def _grant_or_enqueue(
     state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
 ) -> Refused | None:
     """Grant or queue a new acquire request, or return its refusal."""
@@ -320,7 +320,7 @@ def _decide(
     owner = operation.owner
     if owner is None and session is not None:
         owner = session.owner
-    is_grantable = is_open(state, keys, terms)
+    is_grantable = are_keys_available(state, keys, terms)
     refusal = (
         check_grant(state, keys, terms)
         if is_grantable
@@ -389,7 +389,7 @@ def _check_capacity(
     state: State, keys: tuple[str, ...], owner: str | None, is_grantable: bool
 ) -> Refused | None:
     limits = state.limits
-    if len(state.standing) + state.tally.keys_waited + len(keys) > limits.keys_held_max:
+    if len(state.occupants) + state.tally.keys_waited + len(keys) > limits.keys_held_max:
         return limit_reached("keys_held_max", limits.keys_held_max, "keys held or waited for")
     if limits.quotas:
         refusal = quotas.check_key_quota(state, keys, owner, waiting=not is_grantable)
@@ -457,7 +457,7 @@ def _close_and_promote(
     state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None
 ) -> Steps:
     changed: dict[str, None] = {}
-    yield from close_after(state, hold, "released", changed, out, outcome)
+    yield from close_keys_after_hold(state, hold, "released", changed, out, outcome)
     yield from promote_waiters(state, changed, out) or ()
 
 
@@ -493,7 +493,7 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) ->
     elif request.hold is not None and request.hold.ended is None:
         out.append((origin, Cancelled(request.hold.token)))
         return _release_hold(
-            state, request.hold, out, "unused" if state.level >= ATTEMPTS else None
+            state, request.hold, out, "unused" if state.level >= ATTEMPTS_LEVEL else None
         )
     else:
         out.append((origin, Cancelled(None)))

@@ -31,15 +31,15 @@ class KeyFilter(NamedTuple):
 
 def is_in_use(state: State, key: str) -> bool:
     """Return whether a key is held or waited for."""
-    occupant = state.standing.get(key)
+    occupant = state.occupants.get(key)
     return (occupant is not None and type(occupant) is not Closure) or key in state.queues
 
 
-IN_USE: Final = KeyFilter(lambda state: state.standing, is_in_use)
+IN_USE: Final = KeyFilter(lambda state: state.occupants, is_in_use)
 """The listing filter for keys that are held or waited for."""
 
 
-def closed_by(by: ClosedBy | None) -> KeyFilter:
+def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
     """Return the listing filter for keys closed `by` the given cause, or by any cause if None."""
 
     def has(state: State, key: str) -> bool:
@@ -142,5 +142,5 @@ def _unheld_keys_with_waiters(state: State) -> Iterable[str]:
     """
     if not state.tally.waiters_of_several and not state.tally.closed["delay"]:
         return ()
-    standing = state.standing
-    return [key for key in state.queues if isinstance(standing.get(key), Closure | None)]
+    occupants = state.occupants
+    return [key for key in state.queues if isinstance(occupants.get(key), Closure | None)]

@@ -21,24 +21,32 @@ from msgspec.structs import astuple
 from holdfast.table import quotas
 from holdfast.table.codec import decode_terms, encode_terms
 from holdfast.table.event_log import Block
-from holdfast.table.levels import KNOWN, LEVEL_MAX
+from holdfast.table.levels import LEVEL_MAX, SUPPORTED_LEVELS
 from holdfast.table.limits import Limits
-from holdfast.table.operations import PLAIN, Origin, Terms
-from holdfast.table.outcomes import Blocked, ClosedView, Ended, Holder, Note, Previous, Refused
+from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
+from holdfast.table.outcomes import (
+    ClosedView,
+    DeadlockEdge,
+    Ended,
+    Holder,
+    Previous,
+    Refused,
+    StoredCheckpoint,
+)
 from holdfast.table.packing import open_unpacker, pack
 from holdfast.table.records import (
     Closure,
     Fingerprint,
     Hold,
-    Phase,
     RequestCache,
     RequestId,
     Session,
+    SharedPhase,
     StoredRequest,
     Waiter,
 )
 from holdfast.table.state import State
-from holdfast.table.table import fences_of, index_closure, index_hold, link_waiter
+from holdfast.table.table import fences_of, index_closure, index_hold, index_waiter
 
 LEVEL_1_VERSION: Final = 2
 """The snapshot version for format level 1. It has no level field, so that level 1 nodes can read it."""
@@ -204,8 +212,8 @@ def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
     hold = _decode_hold(*fields)
     index_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
-        phase = state.standing[key]
-        if isinstance(phase, Phase):
+        phase = state.occupants[key]
+        if isinstance(phase, SharedPhase):
             phase.fence = fence
 
 
@@ -213,7 +221,7 @@ def _check_format_level(value: object) -> int:
     """Validate the format level of a snapshot before its remaining sections are interpreted."""
     if type(value) is not int or not 1 < value <= LEVEL_MAX:
         raise ValueError(f"level {value!r}")
-    if (why_not := KNOWN.why_not(value)) is not None:
+    if (why_not := SUPPORTED_LEVELS.explain_unsupported(value)) is not None:
         raise SnapshotUnreadable(f"the snapshot {why_not}")
     return value
 
@@ -233,7 +241,7 @@ def _read_waiter(
 ) -> None:
     fields = (tuple(keys), owner, decode_terms(terms), context, request_id, Origin(*attachment))
     waiter = Waiter(number, session, *fields, since_ms, deadline_ms)
-    link_waiter(state, state.sessions[session], waiter)
+    index_waiter(state, state.sessions[session], waiter)
 
 
 def _read_requests(state: State, session: str, settled: int, by_id: list[Any]) -> None:
@@ -264,7 +272,7 @@ def _read_closure(state: State, *fields: Any) -> None:
 def _read_checkpoint(
     state: State, key: str, token: int, value: str, number: int, evictable: bool = False
 ) -> None:
-    note = state.checkpoints[key] = Note(token, value, number)
+    note = state.checkpoints[key] = StoredCheckpoint(token, value, number)
     if evictable:
         state.evictable[key] = None
     state.tally.checkpoint_bytes += len(note.value.encode())
@@ -358,7 +366,7 @@ def _encode_closure(closure: Closure) -> list[Any]:
 
 
 def _encode_terms(terms: Terms) -> list[Any] | None:
-    return None if terms == PLAIN else encode_terms(terms)
+    return None if terms == DEFAULT_TERMS else encode_terms(terms)
 
 
 def _encode_waiter(waiter: Waiter) -> list[Any]:
@@ -411,7 +419,7 @@ def _encode_request(request: StoredRequest) -> list[Any]:
     ]
 
 
-def _encode_note(note: Note) -> list[Any]:
+def _encode_note(note: StoredCheckpoint) -> list[Any]:
     return [note.token, note.value, note.number]
 
 
@@ -460,13 +468,15 @@ def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestCac
                 tuple(Holder(*holder) for holder in holders),
                 queue_length,
                 None if closed is None else ClosedView(*closed),
-                tuple(Blocked(*step) for step in cycle),
+                tuple(DeadlockEdge(*step) for step in cycle),
                 *more,
             )
         request.previous = tuple(
             None if before is None else Previous(*before) for before in previous
         )
-        request.checkpoints = tuple(None if note is None else Note(*note) for note in notes)
+        request.checkpoints = tuple(
+            None if note is None else StoredCheckpoint(*note) for note in notes
+        )
         cache.by_id[request_id] = request
     cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))
     return cache

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
 from holdfast.table.history import History
-from holdfast.table.levels import LOWEST
+from holdfast.table.levels import LOWEST_LEVEL
 from holdfast.table.limits import Limits
 from holdfast.table.operations import Origin
-from holdfast.table.origins import OriginBook
-from holdfast.table.outcomes import ClosedBy, Note, Outcome
-from holdfast.table.records import Closure, Hold, Phase, Queue, Session, Waiter
+from holdfast.table.origins import OriginDeduplicator
+from holdfast.table.outcomes import ClosedBy, Outcome, StoredCheckpoint
+from holdfast.table.records import Closure, Hold, Queue, Session, SharedPhase, Waiter
 
 OutcomeList = list[tuple[Origin, Outcome]]
 
@@ -55,7 +55,7 @@ class UsageCounts:
 class State:
     """All records and indexes of the lock table, which the log alone determines.
 
-    `standing` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, or a closure.
+    `occupants` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, or a closure.
     """
 
     __slots__ = (
@@ -75,10 +75,10 @@ class State:
         "level",
         "limits",
         "next_waiter",
+        "occupants",
         "origins",
         "queues",
         "sessions",
-        "standing",
         "tally",
         "totals",
         "waiters",
@@ -87,7 +87,7 @@ class State:
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
-        self.level = LOWEST
+        self.level = LOWEST_LEVEL
         self.cluster_time_ms = 0
         self.last_term: int | None = None
         self.last_token = 0
@@ -96,18 +96,18 @@ class State:
         self.effort = 0  # records that the current operation has visited without pausing
         self.sessions: dict[str, Session] = {}
         self.holds: dict[int, Hold] = {}
-        self.standing: dict[str, Hold | Phase | Closure] = {}
+        self.occupants: dict[str, Hold | SharedPhase | Closure] = {}
         self.closures: dict[str, Closure] = {}
         # The remaining done keys of each completed hold, by token.
         self.done: dict[int, tuple[Closure, ...]] = {}
-        self.checkpoints: dict[str, Note] = {}
+        self.checkpoints: dict[str, StoredCheckpoint] = {}
         self.evictable: OrderedDict[str, None] = OrderedDict()  # see `checkpoints.py`
         self.queues: dict[str, Queue] = {}
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}
         self.deadlines = DeadlineHeap(self.sessions, self.waiters, self.closures)
         self.history = History(limits)
-        self.origins = OriginBook()
+        self.origins = OriginDeduplicator()
         self.totals = Totals()
         self.event_log = EventLog(limits.trail_blocks_max, limits.trail_bytes_max)
         count = len(limits.quotas)

@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 
 Steps = Iterator[None]
 
-LOOKS_PER_STEP: Final = 8
+RECORDS_VISITED_PER_STEP: Final = 8
 """The number of holds or waiters that can be visited in the time of one step."""
 
-AT_ONCE: Final = 32
+STEPS_BEFORE_PAUSE: Final = 32
 """The number of steps that an operation runs before its first pause, about 0.2 ms."""
 
 
 def run_first_steps(steps: Steps) -> Steps | None:
     """Run the first few steps immediately, and return the remaining steps or None if the work is finished."""
     for done, _ in enumerate(steps, 1):
-        if done == AT_ONCE:
+        if done == STEPS_BEFORE_PAUSE:
             return steps
     return None
 
@@ -40,5 +40,5 @@ def run_all_steps(steps: Steps | None) -> None:
 
 def steps_for_spent_effort(state: State) -> Steps:
     """Return empty steps in proportion to the work just done without pausing, so that a caller that counts steps can pause."""
-    pieces, state.effort = state.effort // LOOKS_PER_STEP, 0
+    pieces, state.effort = state.effort // RECORDS_VISITED_PER_STEP, 0
     return repeat(None, pieces)

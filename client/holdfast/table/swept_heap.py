@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from typing import Any, Final, Generic, TypeVar
 
-LEFT_OVERS_SLACK: Final = 64
+STALE_ITEMS_SLACK: Final = 64
 """How far stale heap items may outnumber current ones before a sweep starts."""
 
-AT_A_TIME: Final = 64
+SWEEP_BATCH_SIZE: Final = 64
 """The minimum number of heap items swept together, to amortize call overhead."""
 
 Item = TypeVar("Item", bound="tuple[Any, ...]")
@@ -61,7 +61,7 @@ class SweptHeap(Generic[Item]):
 
     def is_swept(self, living: int) -> bool:
         """Return whether the heap needs no sweeping, given at most `living` current items."""
-        return not self.aside and len(self.items) <= 2 * living + LEFT_OVERS_SLACK
+        return not self.aside and len(self.items) <= 2 * living + STALE_ITEMS_SLACK
 
     def sweep(self, living: Callable[[list[Item]], list[Item]], count: int) -> None:
         """Examine `count` more items, in batches, and keep only those that the filter `living` returns.
@@ -72,7 +72,7 @@ class SweptHeap(Generic[Item]):
             self.items, self.aside = [], self.items
         aside = self.aside
         self.due += count
-        if self.due < AT_A_TIME:
+        if self.due < SWEEP_BATCH_SIZE:
             return
         batch, self.due = aside[-self.due :], 0
         del aside[-len(batch) :]

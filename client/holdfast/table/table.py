@@ -23,40 +23,48 @@ from holdfast.table.closed_views import view_of_unclean_key
 from holdfast.table.endings import has_failed, record_hold_end
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import Acquire, Origin, ReleaseOutcome, Terms
-from holdfast.table.outcomes import UNCLEAN, Ended, Granted, Holder, Note, Previous, Refused
-from holdfast.table.records import Closure, Hold, Phase, Session, Waiter, granted_request
+from holdfast.table.outcomes import (
+    UNCLEAN,
+    Ended,
+    Granted,
+    Holder,
+    Previous,
+    Refused,
+    StoredCheckpoint,
+)
+from holdfast.table.records import Closure, Hold, Session, SharedPhase, Waiter, granted_request
 from holdfast.table.refusals import closed, limit_reached
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.steps import AT_ONCE, Steps, run_first_steps
+from holdfast.table.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 
 
-def is_open(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
+def are_keys_available(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
     """Return whether a request can be granted now: each key is free or joinable, and has no waiters."""
-    standing, queues = state.standing, state.queues
+    occupants, queues = state.occupants, state.queues
     for key in keys:
         if key in queues:
             return False
-        occupant = standing.get(key)
+        occupant = occupants.get(key)
         if occupant is not None and not is_joinable(occupant, terms):
             return False
     return True
 
 
-def is_joinable(occupant: Hold | Phase | Closure, terms: Terms) -> bool:
+def is_joinable(occupant: Hold | SharedPhase | Closure, terms: Terms) -> bool:
     """Return whether a key that is not free admits the request: as one more shared hold, or to recover an attempt."""
     if type(occupant) is Closure:
         return attempts.may_recover(occupant, terms)
-    if type(occupant) is not Phase or terms.mode != "shared" or occupant.limit != terms.limit:
+    if type(occupant) is not SharedPhase or terms.mode != "shared" or occupant.limit != terms.limit:
         return False
     return occupant.limit is None or len(occupant.holds) < occupant.limit
 
 
 def holds_on(state: State, key: str) -> Collection[Hold]:
     """Return the active holds of a key."""
-    occupant = state.standing.get(key)
+    occupant = state.occupants.get(key)
     if type(occupant) is Hold:
         return (occupant,)
-    return occupant.holds.values() if type(occupant) is Phase else ()
+    return occupant.holds.values() if type(occupant) is SharedPhase else ()
 
 
 def list_holders(
@@ -80,7 +88,7 @@ def list_holders(
                     hold.session,
                     hold.owner,
                     hold.terms.mode,
-                    remaining_of(state, state.sessions[hold.session]),
+                    remaining_lease_ms(state, state.sessions[hold.session]),
                     hold.terms.limit,
                     hold.context,
                     state.cluster_time_ms - hold.granted_ms,
@@ -88,7 +96,7 @@ def list_holders(
     return tuple(found.values()), more
 
 
-def remaining_of(state: State, session: Session) -> int:
+def remaining_lease_ms(state: State, session: Session) -> int:
     """Return the milliseconds left of a session's lease, or the full TTL if the lease has not started."""
     if session.deadline_ms is None:
         return session.ttl_ms
@@ -97,9 +105,9 @@ def remaining_of(state: State, session: Session) -> int:
 
 def current_semaphore_limit(state: State, key: str) -> tuple[bool, int | None]:
     """Return whether a key is held or waited for, and the semaphore limit that its current users gave."""
-    occupant = state.standing.get(key)
+    occupant = state.occupants.get(key)
     if occupant is not None and type(occupant) is not Closure:
-        return True, occupant.limit if type(occupant) is Phase else None
+        return True, occupant.limit if type(occupant) is SharedPhase else None
     queue = state.queues.get(key)
     if queue is None:
         return False, None
@@ -155,7 +163,9 @@ def grant(
     )
 
 
-def _checkpoints_of(checkpoints: dict[str, Note], keys: tuple[str, ...]) -> tuple[Note | None, ...]:
+def _checkpoints_of(
+    checkpoints: dict[str, StoredCheckpoint], keys: tuple[str, ...]
+) -> tuple[StoredCheckpoint | None, ...]:
     notes = tuple([checkpoints.get(key) for key in keys])
     return notes if any(notes) else ()
 
@@ -172,8 +182,8 @@ def fence_of(state: State, hold: Hold) -> int | tuple[int, ...] | None:
 
 def fences_of(state: State, hold: Hold) -> tuple[int, ...]:
     """Return, for each key of a shared hold, the token of the hold that began the sharing."""
-    phases = [state.standing[key] for key in hold.keys]
-    return tuple([phase.fence for phase in phases if type(phase) is Phase])
+    phases = [state.occupants[key] for key in hold.keys]
+    return tuple([phase.fence for phase in phases if type(phase) is SharedPhase])
 
 
 def index_hold(state: State, session: Session, hold: Hold) -> None:
@@ -186,15 +196,15 @@ def index_hold(state: State, session: Session, hold: Hold) -> None:
         if tasks is None:
             tasks = session.tasks = {}
         tasks[context] = tasks.get(context, 0) + 1
-    standing = state.standing
+    occupants = state.occupants
     if hold.terms.mode == "exclusive":
         for key in hold.keys:
-            standing[key] = hold
+            occupants[key] = hold
     else:
         for key in hold.keys:
-            phase = standing.get(key)
-            if type(phase) is not Phase:
-                phase = standing[key] = Phase(token, hold.terms.limit)
+            phase = occupants.get(key)
+            if type(phase) is not SharedPhase:
+                phase = occupants[key] = SharedPhase(token, hold.terms.limit)
             phase.holds[token] = hold
     if hold.terms.attempt is not None:
         state.tally.attempts_held += 1
@@ -228,14 +238,14 @@ def end_hold(
             tasks[context] = left
         else:
             del tasks[context]
-    standing = state.standing
+    occupants = state.occupants
     for key in keys:
-        occupant = standing[key]
-        if type(occupant) is Phase:
+        occupant = occupants[key]
+        if type(occupant) is SharedPhase:
             del occupant.holds[token]
             if occupant.holds:
                 continue
-        del standing[key]
+        del occupants[key]
     if state.limits.quotas:
         quotas.count_hold(state, hold, -1)
     if terms.attempt is not None:
@@ -295,10 +305,10 @@ def enqueue(
         now_ms + operation.wait_ms,
     )
     state.next_waiter += 1
-    return waiter, link_waiter(state, session, waiter)
+    return waiter, index_waiter(state, session, waiter)
 
 
-def link_waiter(state: State, session: Session, waiter: Waiter) -> int:
+def index_waiter(state: State, session: Session, waiter: Waiter) -> int:
     """Add a waiter to its queues and all indexes, and return its position in the longest queue."""
     position = 0
     for key in waiter.keys:
@@ -372,7 +382,7 @@ def promote_waiters(state: State, keys: Collection[str], out: OutcomeList) -> St
 
 def _promotion_steps(state: State, keys: Collection[str], out: OutcomeList) -> Steps:
     heads: list[int] = []
-    if len(keys) < AT_ONCE:
+    if len(keys) < STEPS_BEFORE_PAUSE:
         _push_heads(state, keys, heads)
     else:
         for each in keys:
@@ -424,7 +434,7 @@ def _is_grantable(state: State, waiter: Waiter) -> bool:
         return False
     number = waiter.number
     for key in waiter.keys:
-        occupant = state.standing.get(key)
+        occupant = state.occupants.get(key)
         if occupant is not None and not is_joinable(occupant, waiter.terms):
             return False
         if next(iter(state.queues[key])) != number:
@@ -471,7 +481,7 @@ def refuse_waiters_of(
 
 def index_closure(state: State, closure: Closure) -> None:
     """Record a key as closed, and update the deadlines and usage counts."""
-    state.standing[closure.key] = closure
+    state.occupants[closure.key] = closure
     state.closures[closure.key] = closure
     state.deadlines.add_closure(closure)
     state.tally.closed[closure.by] += 1
@@ -484,7 +494,7 @@ def index_closure(state: State, closure: Closure) -> None:
 
 def reopen_key(state: State, closure: Closure) -> None:
     """Reopen a closed key. The caller promotes its waiters."""
-    del state.standing[closure.key]
+    del state.occupants[closure.key]
     del state.closures[closure.key]
     state.tally.closed[closure.by] -= 1
     if closure.result is not None:

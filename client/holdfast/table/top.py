@@ -11,7 +11,7 @@ from heapq import nlargest
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
-from holdfast.table.deadlocks import holds_before
+from holdfast.table.deadlocks import blocking_holds
 from holdfast.table.records import Hold, Queue, Session, Waiter
 from holdfast.table.scanning import is_in_use
 from holdfast.table.state import State
@@ -143,7 +143,7 @@ def owner_of(session: Session) -> str | None:
     return next(filter(None, chain(holds, waiters)), None)
 
 
-class Link(NamedTuple):
+class HolderWaitLink(NamedTuple):
     """One link of a wait chain: a key, its hold, and the request that the holder is itself waiting on, if any."""
 
     key: str
@@ -151,28 +151,28 @@ class Link(NamedTuple):
     waiter: Waiter | None
 
 
-def wait_chain(state: State, key: str) -> tuple[list[Link], bool]:
+def wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
     """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
 
     The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
     involves requests without a context, which may belong to any task of their session.
     """
-    links: list[Link] = []
+    links: list[HolderWaitLink] = []
     seen: set[int] = set()
     hold = next(iter(holds_on(state, key)), None)
     while hold is not None and len(links) < CHAIN_LINKS_MAX:
         if hold.token in seen:
             return links, True
         seen.add(hold.token)
-        waiter = wait_of(state, hold)
-        links.append(Link(key, hold, waiter))
+        waiter = find_holders_waiter(state, hold)
+        links.append(HolderWaitLink(key, hold, waiter))
         if waiter is None:
             break
-        key, hold = next(holds_before(state, waiter), (key, None))
+        key, hold = next(blocking_holds(state, waiter), (key, None))
     return links, False
 
 
-def wait_of(state: State, hold: Hold) -> Waiter | None:
+def find_holders_waiter(state: State, hold: Hold) -> Waiter | None:
     """Return the queued request of the task that owns `hold`, or None."""
     for waiter in (state.sessions[hold.session].waiters or {}).values():
         if None in (hold.context, waiter.context) or hold.context == waiter.context:

@@ -11,7 +11,7 @@ from typing import Final
 from holdfast import wire
 from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, Limits
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Cancel,
     Checkpoint,
@@ -67,7 +67,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
         return bad_request(
             "settled", f"settled must be 0 to {wire.INTEGER_MAX}, not {operation.settled}"
         )
-    if operation.terms is not PLAIN and (refusal := _check_terms(operation.terms, keys[0])):
+    if operation.terms is not DEFAULT_TERMS and (refusal := _check_terms(operation.terms, keys[0])):
         return refusal
     if (owner := operation.owner) is not None and (
         refusal := _check_text("owner", owner, wire.OWNER_BYTES_MAX)

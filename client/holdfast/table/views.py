@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from holdfast.table.closed_views import closed_view
-from holdfast.table.deadlocks import holds_before
+from holdfast.table.deadlocks import blocking_holds
 from holdfast.table.outcomes import Blocker, Durations, Explanation, LockView, WaiterView
 from holdfast.table.records import Queue, Waiter
 from holdfast.table.state import State
@@ -57,13 +57,13 @@ def _waiter_view(state: State, waiter: Waiter) -> WaiterView:
     )
 
 
-def explanation(state: State, key: str, shown_max: int | None) -> Explanation:
+def explain_key(state: State, key: str, shown_max: int | None) -> Explanation:
     """Return the state of a key, the holds that block each waiter, and recent wait and hold times."""
     waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)
     waited, held = [], []
     log = state.event_log
     since = max(log.first_revision, log.last_revision + 1 - RECORDS_EXPLAINED_MAX)
-    for record in log.of_key(key, since - 1):
+    for record in log.events_of_key(key, since - 1):
         if record.kind == "granted":
             waited.append(record.waited_ms or 0)
         elif record.kind == "ended":
@@ -81,7 +81,7 @@ def _blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
     return tuple(
         [
             Blocker(key, hold.token, hold.session, hold.owner, hold.context)
-            for key, hold in islice(holds_before(state, waiter), BLOCKERS_MAX)
+            for key, hold in islice(blocking_holds(state, waiter), BLOCKERS_MAX)
         ]
     )
 

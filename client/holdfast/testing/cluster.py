@@ -11,9 +11,9 @@ import itertools
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.blocking import Client
-from holdfast.blocking.callbacks import on_a_thread
+from holdfast.blocking.callbacks import wrap_threaded_callback
 from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, Settings, settings_of
-from holdfast.options import hooks_of
+from holdfast.options import build_hooks
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
@@ -104,7 +104,7 @@ class Cluster:
         Returns:
             A client like that of `holdfast.connect_sync`.
         """
-        hooks = on_a_thread(on_at_risk), on_a_thread(on_lost)
+        hooks = wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost)
         settings = _build_settings(ttl, owner, timeout, *hooks)
         link = LinkState(VirtualClock(self._time), losses=self._losses)
         client = Client(settings, lambda: self._build_ports(link))
@@ -415,5 +415,5 @@ def _build_settings(
         encoding="json",
         token=None,
         tls=None,
-        hooks=hooks_of(on_at_risk, on_lost),
+        hooks=build_hooks(on_at_risk, on_lost),
     )

@@ -10,12 +10,12 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
-from holdfast.connection.attempts import EventTransport, NoAnswer
+from holdfast.connection.transport import EventTransport, NoResponse
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody
 
 if TYPE_CHECKING:
-    from holdfast.connection.attempts import Answer, ByteStream, EventFeed
+    from holdfast.connection.transport import ByteStream, EventFeed, Response
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.testing.clock import VirtualClock
@@ -112,9 +112,9 @@ class FaultInjectingTransport:
     def __init__(self, inner: EventTransport, link: LinkState) -> None:
         self._inner = inner
         self._link = link
-        self._in_flight: set[asyncio.Task[Answer]] = set()
+        self._in_flight: set[asyncio.Task[Response]] = set()
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Forward one request, unless a simulated fault drops the request or its response."""
         link = self._link
         give_up_at = link.clock.now() + seconds
@@ -123,7 +123,7 @@ class FaultInjectingTransport:
         if link.is_cut:
             return await simulate_timeout(endpoint, link, give_up_at)
         if loss == "request":
-            raise NoAnswer(f"{endpoint}: the request was lost")
+            raise NoResponse(f"{endpoint}: the request was lost")
         execution = asyncio.create_task(self._inner.attempt(endpoint, request, seconds=seconds))
         try:
             has_arrived = await link.wait_for_delivery(execution)
@@ -137,7 +137,7 @@ class FaultInjectingTransport:
             return await simulate_timeout(endpoint, link, give_up_at)
         response = execution.result()
         if loss == "reply":
-            raise NoAnswer(f"{endpoint}: the reply was lost")
+            raise NoResponse(f"{endpoint}: the reply was lost")
         return response
 
     async def open_feed(
@@ -167,7 +167,7 @@ class FaultInjectingTransport:
         if link.is_cut:
             await simulate_timeout(endpoint, link, give_up_at)
 
-    def _forget(self, task: asyncio.Task[Answer]) -> None:
+    def _forget(self, task: asyncio.Task[Response]) -> None:
         self._in_flight.discard(task)
         if not task.cancelled():
             task.exception()  # retrieve it to avoid asyncio's warning
@@ -208,4 +208,4 @@ class FaultInjectingFeed:
 async def simulate_timeout(endpoint: str, link: LinkState, give_up_at: float) -> NoReturn:
     """Sleep until the deadline, then raise `NoResponse`."""
     await link.clock.sleep_until(give_up_at)
-    raise NoAnswer(f"{endpoint} did not respond in time")
+    raise NoResponse(f"{endpoint} did not respond in time")

@@ -60,8 +60,8 @@ def create_readiness_tls_context(config: ClusterConfig) -> ssl.SSLContext | None
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    files = config.http_tls.of(config.nodes[0].name)
-    if files.demands:
+    files = config.http_tls.files_for_node(config.nodes[0].name)
+    if files.requires_client_certificate:
         with contextlib.suppress(OSError):  # the node reports a bad certificate in more detail
             context.load_cert_chain(files.certificate, files.key, password=lambda: b"")
     return context

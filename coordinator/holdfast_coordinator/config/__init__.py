@@ -19,9 +19,9 @@ import msgspec
 from holdfast import wire
 from holdfast.reading import small_files
 from holdfast.table import INCARNATION_MAX
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import access, logs
-from holdfast_coordinator.access import Access, AccessError, AccessFile
+from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
 from holdfast_coordinator.config import bounds, exposure, http_settings, setting_paths
 from holdfast_coordinator.config import file as config_file
 from holdfast_coordinator.config import nodes as config_nodes
@@ -39,15 +39,15 @@ from holdfast_coordinator.config.types import (
     ConfigError,
     HttpLimits,
     NodeConfig,
-    Rate,
     Secret,
     SnapshotThresholds,
+    TenantRateLimit,
     Timing,
     TlsSettings,
     check_name,
     check_range,
 )
-from holdfast_coordinator.logs import LogFile
+from holdfast_coordinator.logs import LogSettings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -58,9 +58,9 @@ __all__ = [
     "ConfigError",
     "HttpLimits",
     "NodeConfig",
-    "Rate",
     "Secret",
     "SnapshotThresholds",
+    "TenantRateLimit",
     "Timing",
     "TlsSettings",
     "load",
@@ -83,14 +83,14 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     secret_file: str | None = None
     raft_tls: RaftTlsSection | None = None
     http_tls: HttpTlsSection | None = None
-    access: AccessFile | None = None
+    access: AccessSettings | None = None
     insecure: str | None = None
     timing: Timing = Timing()
     snapshots: SnapshotThresholds = SnapshotThresholds()
     limits: dict[str, Any] = {}
     quotas: list[QuotaSection] = []
-    log: LogFile = LogFile()
-    format_level_max: int = HIGHEST
+    log: LogSettings = LogSettings()
+    format_level_max: int = HIGHEST_LEVEL
     console: bool = True
 
     def __repr__(self) -> str:  # the generated one would show the secret
@@ -183,7 +183,7 @@ def _resolve_data_dir(path: Path, raw: str) -> tuple[Path, list[str]]:
 def _expand_path(path: Path, where: str, raw: str, base_dir: Path | None = None) -> str:
     """Expand `~` in a configured path and resolve it against `base_dir`."""
     try:
-        return str(small_files.path_of(raw, base_dir))
+        return str(small_files.expand_path(raw, base_dir))
     except ValueError as error:
         raise ConfigError(path, where, str(error)) from None
 
@@ -203,22 +203,24 @@ def _validate_raft_tls(path: Path, where: str, raw: RaftTlsSection | None) -> Tl
     return TlsSettings(path.parent, *files)
 
 
-def _resolve_log_settings(path: Path, raw: LogFile, environ: Mapping[str, str]) -> LogFile:
-    format_name = small_files.variable(environ, logs.ENV_FORMAT)
+def _resolve_log_settings(path: Path, raw: LogSettings, environ: Mapping[str, str]) -> LogSettings:
+    format_name = small_files.read_env_variable(environ, logs.ENV_FORMAT)
     chosen = {} if format_name is None else {logs.ENV_FORMAT: format_name.strip().lower()}
     try:
-        return msgspec.structs.replace(raw, format=logs.chosen_format(chosen, raw.format))
+        return msgspec.structs.replace(raw, format=logs.resolve_log_format(chosen, raw.format))
     except ValueError as error:
         raise ConfigError(path, f"{logs.ENV_FORMAT} in the environment", str(error)) from None
 
 
-def _validate_access(path: Path, raw: ClusterFile) -> Access | None:
+def _validate_access(path: Path, raw: ClusterFile) -> IdentityRegistry | None:
     tls = raw.http_tls
     try:
         if raw.access is None:
             return None
-        return access.checked(raw.access, by_certificate=tls is not None and tls.ca is not None)
-    except AccessError as error:
+        return access.parse_access(
+            raw.access, by_certificate=tls is not None and tls.ca is not None
+        )
+    except AccessConfigError as error:
         raise ConfigError(path, f"$.access{error.where}", str(error)) from None
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
 from holdfast.table import Limits
-from holdfast.table.levels import HIGHEST, LOWEST
+from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,
@@ -71,7 +71,7 @@ def validate_snapshots(path: Path, raw: SnapshotThresholds) -> SnapshotThreshold
 def validate_format_level(path: Path, value: int) -> int:
     """Return the format level if this version supports it, or raise `ConfigError`."""
     suffix = ", the format levels that this version supports"
-    check_range(path, "$.format_level_max", value, LOWEST, HIGHEST, suffix)
+    check_range(path, "$.format_level_max", value, LOWEST_LEVEL, HIGHEST_LEVEL, suffix)
     return value
 
 

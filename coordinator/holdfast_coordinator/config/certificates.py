@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from holdfast.reading import pem_files
 from holdfast.reading.pem_files import PemError
-from holdfast.reading.pem_files import reason_of as reason_of  # for `server_certificates`
+from holdfast.reading.pem_files import (
+    describe_ssl_error as describe_ssl_error,  # for `server_certificates`
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +31,7 @@ _EXPIRED, _NOT_YET_VALID = 10, 9
 _UNKNOWN_CA = frozenset({2, 18, 19, 20, 21})
 """OpenSSL's verification codes (`X509_V_ERR_...`), which have not changed for decades."""
 
-SIDES: Final = (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
+TLS_PROTOCOLS: Final = (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +48,7 @@ class CertificateFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class ServerFiles:
+class HttpsCertificateFiles:
     """The PEM files of a node's HTTPS listener.
 
     Attributes:
@@ -57,7 +59,7 @@ class ServerFiles:
     certificate: Path
     key: Path
     ca: Path | None = None
-    demands: bool = False
+    requires_client_certificate: bool = False
 
     @property
     def paths(self) -> tuple[Path, ...]:
@@ -75,18 +77,18 @@ class CertificateError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Contexts:
+class PeerTlsContexts:
     """The mutual TLS contexts for incoming (`acceptor`) and outgoing (`dialer`) peer connections."""
 
     acceptor: ssl.SSLContext
     dialer: ssl.SSLContext
 
 
-def load(files: CertificateFiles, node: str) -> Contexts:
+def load(files: CertificateFiles, node: str) -> PeerTlsContexts:
     """Build the TLS contexts of `node` from its PEM files, or raise `CertificateError`."""
     texts = {name: read_pem(name, getattr(files, name)) for name in ("ca", "certificate")}
-    read_key(files.key)
-    contexts = Contexts(
+    check_private_key(files.key)
+    contexts = PeerTlsContexts(
         _build_context(ssl.PROTOCOL_TLS_SERVER, files, texts),
         _build_context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
     )
@@ -101,13 +103,13 @@ def load(files: CertificateFiles, node: str) -> Contexts:
     return contexts
 
 
-def names_of(certificate: Mapping[str, Any] | None, kind: str = "DNS") -> frozenset[str]:
+def subject_alt_names(certificate: Mapping[str, Any] | None, kind: str = "DNS") -> frozenset[str]:
     """Return the lowercase subject alternative names of type `kind` from a `getpeercert` result."""
     entries = (certificate or {}).get("subjectAltName", ())
     return frozenset(value.lower() for each, value in entries if each == kind)
 
 
-def why_refused(error: ssl.SSLCertVerificationError) -> str:
+def describe_verification_error(error: ssl.SSLCertVerificationError) -> str:
     """Map a certificate verification error to one of four fixed reason strings."""
     if error.verify_code in _UNKNOWN_CA:
         return "certificate of an unknown CA"
@@ -121,15 +123,19 @@ def why_refused(error: ssl.SSLCertVerificationError) -> str:
 def certificate_warnings(files: CertificateFiles) -> list[str]:
     """Return warnings about key permissions and strict verification, for files that loaded successfully."""
     authorities = [read_pem("ca", files.ca)]
-    return key_warnings(files.key) + strict_warnings(files.certificate, files.key, authorities)
+    return key_warnings(files.key) + strict_verification_warnings(
+        files.certificate, files.key, authorities
+    )
 
 
-def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) -> list[str]:
+def strict_verification_warnings(
+    certificate: Path, key: Path, authorities: Sequence[str]
+) -> list[str]:
     """Return a warning if the certificate passes normal verification but fails strict X.509 verification.
 
     `authorities` are the PEM texts of the trusted CAs. A certificate signed by none of them cannot be checked.
     """
-    acceptor, dialer = (ssl.SSLContext(side) for side in SIDES)
+    acceptor, dialer = (ssl.SSLContext(side) for side in TLS_PROTOCOLS)
     load_chain(acceptor, certificate, key)
     dialer.check_hostname = False
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
@@ -150,7 +156,7 @@ def strict_warnings(certificate: Path, key: Path, authorities: Sequence[str]) ->
 def _verification_error(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
     """Return why the TLS client rejects the server's certificate, or None if the handshake succeeds."""
     try:
-        shake_hands(dialer, acceptor)
+        handshake_in_memory(dialer, acceptor)
     except ssl.SSLCertVerificationError as error:
         return error.verify_message
     return None
@@ -167,7 +173,7 @@ def key_warnings(key: Path) -> list[str]:
     return []
 
 
-class Reread(Generic[T]):
+class CertificateReloader(Generic[T]):
     """A cache of TLS contexts that reloads them when the certificate files change.
 
     If the new files are unusable, the previous contexts stay in use and the error is logged once.
@@ -197,7 +203,7 @@ class Reread(Generic[T]):
         return self._contexts
 
 
-class Certificates(Reread[Contexts]):
+class PeerCertificates(CertificateReloader[PeerTlsContexts]):
     """The TLS contexts for connections between nodes, reloaded when their files change."""
 
     def __init__(self, files: CertificateFiles, node: str) -> None:
@@ -222,12 +228,12 @@ def _file_version(path: Path) -> tuple[int, int, int] | None:
 def read_pem(field: str, path: Path) -> str:
     """Return the PEM blocks of a file, or raise `CertificateError`."""
     try:
-        return pem_files.blocks(path)
+        return pem_files.read_pem_blocks(path)
     except PemError as error:
         raise CertificateError(field, path, error.detail) from None
 
 
-def read_key(path: Path) -> None:
+def check_private_key(path: Path) -> None:
     """Raise `CertificateError` unless the file contains an unencrypted private key."""
     text = read_pem("key", path)
     if "PRIVATE KEY-----" not in text:
@@ -268,11 +274,11 @@ def add_ca(context: ssl.SSLContext, field: str, path: Path, text: str) -> None:
     try:
         context.load_verify_locations(cadata=text)
     except ssl.SSLError as error:
-        detail = f"holds no certificate in PEM form: {reason_of(error)}"
+        detail = f"holds no certificate in PEM form: {describe_ssl_error(error)}"
         raise CertificateError(field, path, detail) from None
 
 
-def shake_hands(
+def handshake_in_memory(
     dialer_context: ssl.SSLContext, acceptor_context: ssl.SSLContext
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Run a TLS handshake in memory and return the client and server ends, or raise `ssl.SSLError`."""
@@ -285,10 +291,10 @@ def shake_hands(
     return dialer, acceptor
 
 
-def _verify_own_certificate(contexts: Contexts, files: CertificateFiles) -> frozenset[str]:
+def _verify_own_certificate(contexts: PeerTlsContexts, files: CertificateFiles) -> frozenset[str]:
     """Verify the node's certificate in a handshake with itself and return its DNS names."""
     try:
-        _, acceptor = shake_hands(contexts.dialer, contexts.acceptor)
+        _, acceptor = handshake_in_memory(contexts.dialer, contexts.acceptor)
     except ssl.SSLCertVerificationError as error:
         detail = (
             f"would be refused by the other nodes: {error.verify_message}. It must be signed by "
@@ -296,6 +302,6 @@ def _verify_own_certificate(contexts: Contexts, files: CertificateFiles) -> froz
         )
         raise CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:
-        detail = f"cannot be used: {reason_of(error)}"
+        detail = f"cannot be used: {describe_ssl_error(error)}"
         raise CertificateError("certificate", files.certificate, detail) from None
-    return names_of(acceptor.getpeercert())
+    return subject_alt_names(acceptor.getpeercert())

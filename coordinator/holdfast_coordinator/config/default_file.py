@@ -16,13 +16,13 @@ _DATA_DIR_LINE: Final = "data_dir: ./data"
 """The `data_dir` line of the default configuration file."""
 
 
-def write(path: Path) -> None:
+def write_default_config(path: Path) -> None:
     """Write the default configuration to a new file; raise `FileExistsError` if `path` exists."""
     with path.open("x", encoding="utf-8") as file:
         file.write(_read_default_config())
 
 
-def kept_with_data(folder: Path) -> Path:
+def ensure_config_in(folder: Path) -> Path:
     """Return the path of cluster.yml in a data directory, writing the default configuration if it is missing."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cluster.yml"

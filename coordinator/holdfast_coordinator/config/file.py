@@ -77,7 +77,7 @@ def read_config_text(path: Path) -> str:
         detail = f"is larger than {FILE_BYTES_MAX} bytes; this is not a configuration"
         raise ConfigError(path, "", detail) from None
     try:
-        return text_encoding.decoded(data)
+        return text_encoding.decode_text(data)
     except NotText as error:
         raise ConfigError(path, "", str(error)) from None
 
@@ -179,9 +179,9 @@ def _reject_invisible_characters(path: Path, text: str, last_line: int | None) -
             raise ConfigError(
                 path, f"column {tab + 1}", "has a tab; YAML is indented with spaces", number
             )
-        invisible = spelling.hidden(content.replace("\t", " "))
+        invisible = spelling.find_invisible_character(content.replace("\t", " "))
         if invisible is not None and invisible[0] != "\0":
-            detail = f"has {spelling.described(invisible[0])}; type an ordinary space, or delete it"
+            detail = f"has {spelling.describe_character(invisible[0])}; type an ordinary space, or delete it"
             raise ConfigError(path, f"column {invisible.start() + 1}", detail, number)
 
 

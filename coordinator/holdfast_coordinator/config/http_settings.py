@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.reading import small_files
-from holdfast_coordinator.config.certificates import ServerFiles
+from holdfast_coordinator.config.certificates import HttpsCertificateFiles
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,12 +44,12 @@ class HttpTls:
     directory: Path
     section: HttpTlsSection
 
-    def of(self, node: str) -> ServerFiles:
+    def files_for_node(self, node: str) -> HttpsCertificateFiles:
         """Return the HTTPS certificate paths of `node`."""
         section = self.section
         certificate, key = (self._path(name, node) for name in (section.certificate, section.key))
         ca = None if section.ca is None else self._path(section.ca, node)
-        return ServerFiles(certificate, key, ca, section.require_client_certificate)
+        return HttpsCertificateFiles(certificate, key, ca, section.require_client_certificate)
 
     def _path(self, name: str, node: str) -> Path:
         return self.directory / name.replace(NODE_PLACEHOLDER, node)
@@ -63,7 +63,7 @@ def validate_http_tls(directory: Path, section: HttpTlsSection) -> HttpTls:
         if value is not None and (not value or "\0" in value):
             raise HttpSettingError(name, f"{value!r} is not a file name")
         try:
-            files[name] = None if value is None else str(small_files.path_of(value))
+            files[name] = None if value is None else str(small_files.expand_path(value))
         except ValueError as error:
             raise HttpSettingError(name, str(error)) from None
     if section.require_client_certificate and section.ca is None:

@@ -21,7 +21,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.table import INCARNATION_MAX, Limits
-from holdfast.table.levels import HIGHEST, LOWEST
+from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast_coordinator import config
 from holdfast_coordinator.config import bounds, setting_paths
 from holdfast_coordinator.config.exposure import INSECURE
@@ -189,7 +189,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     ),
     "format_level_max": SettingDoc(
         "level",
-        ValueRange(LOWEST, HIGHEST),
+        ValueRange(LOWEST_LEVEL, HIGHEST_LEVEL),
         "Highest format level during an [upgrade](../operations/upgrading.md), so that you can go back.",
     ),
     "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. Nodes can differ."),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.table import Quota
 from holdfast_coordinator.config import values
-from holdfast_coordinator.config.types import ConfigError, Rate, check_name, check_range
+from holdfast_coordinator.config.types import ConfigError, TenantRateLimit, check_name, check_range
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,7 +37,7 @@ class Quotas:
     """
 
     replicated: tuple[Quota, ...]
-    rates: tuple[Rate, ...]
+    rates: tuple[TenantRateLimit, ...]
     labels: dict[str, str]
 
 
@@ -61,8 +61,8 @@ def validate_quotas(path: Path, sections: Sequence[QuotaSection]) -> Quotas:
         if (quota.sessions, quota.holds, quota.waiters) != (None, None, None):
             quotas.append(Quota(*tenant, quota.sessions, quota.holds, quota.waiters))
         if quota.acquires_per_second is not None:
-            rates.append(Rate(*tenant, quota.acquires_per_second))
-        labels[Rate(*tenant, 0).name] = quota.name or str(number + 1)
+            rates.append(TenantRateLimit(*tenant, quota.acquires_per_second))
+        labels[TenantRateLimit(*tenant, 0).name] = quota.name or str(number + 1)
     return Quotas(tuple(quotas), tuple(rates), labels)
 
 

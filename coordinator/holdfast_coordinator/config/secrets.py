@@ -32,7 +32,7 @@ def load_secret(
 ) -> tuple[Secret | None, list[str]]:
     """Return the cluster secret (None if unset) and any warnings, or raise `ConfigError`."""
     try:
-        env_secret, file_name = small_files.one_of(
+        env_secret, file_name = small_files.choose_value_or_file(
             environ.get(ENV_SECRET), environ.get(ENV_SECRET_FILE)
         )
     except ValueError:
@@ -54,7 +54,7 @@ def load_secret(
 
 def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
     try:
-        value = small_files.secret_value(raw)
+        value = small_files.strip_secret(raw)
     except NotText as error:
         raise ConfigError(path, where, f"the secret {error}") from None
     if len(value) < SECRET_BYTES_MIN:
@@ -73,7 +73,7 @@ def _read_secret_file(
 ) -> tuple[Secret, list[str]]:
     secret_path: object = file_name
     try:
-        secret_path = small_files.path_of(file_name, base_dir)
+        secret_path = small_files.expand_path(file_name, base_dir)
         with secret_path.open("rb") as file:
             raw = file.read(SECRET_BYTES_MAX + 3)
             mode = stat.S_IMODE(secret_path.stat().st_mode)

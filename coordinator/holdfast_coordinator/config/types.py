@@ -16,13 +16,13 @@ import msgspec
 
 from holdfast import wire
 from holdfast.table import Limits
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import server_certificates
-from holdfast_coordinator.access import Access
+from holdfast_coordinator.access import IdentityRegistry
 from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles
 from holdfast_coordinator.config.http_settings import NODE_PLACEHOLDER, HttpTls
-from holdfast_coordinator.logs import LogFile
+from holdfast_coordinator.logs import LogSettings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,7 +31,7 @@ _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     """Return whether `text` is a valid node or cluster name."""
     return _NAME_PATTERN.fullmatch(text) is not None
 
@@ -107,7 +107,7 @@ class HttpLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Rate:
+class TenantRateLimit:
     """A tenant's limit on acquires per second, enforced by each node separately.
 
     The tenant is identified by either a key `prefix` or an `owner`.
@@ -177,7 +177,7 @@ class TlsSettings:
     certificate: str
     key: str
 
-    def of(self, node: str) -> CertificateFiles:
+    def files_for_node(self, node: str) -> CertificateFiles:
         """Return the certificate paths of `node`."""
         paths = (
             self.directory / template.replace(NODE_PLACEHOLDER, node)
@@ -217,7 +217,7 @@ class ClusterConfig:
     snapshots: SnapshotThresholds
     machine_limits: Limits
     http_limits: HttpLimits
-    rates: tuple[Rate, ...]
+    rates: tuple[TenantRateLimit, ...]
     secret: Secret = field(repr=False)
     has_secret: bool
     raft_tls: TlsSettings | None
@@ -225,13 +225,13 @@ class ClusterConfig:
     warnings: tuple[str, ...] = ()
     http_tls: HttpTls | None = None
     """The HTTPS settings, or None for plain HTTP."""
-    access: Access | None = None
+    access: IdentityRegistry | None = None
     """The client identities and their rights, or None if every client has full access."""
-    log: LogFile = field(default_factory=LogFile)
+    log: LogSettings = field(default_factory=LogSettings)
     """The logging settings."""
     quota_labels: Mapping[str, str] = field(default_factory=dict)
     """The metric label of each quota (its name or list position), keyed by its prefix or `owner X`."""
-    format_level_max: int = HIGHEST
+    format_level_max: int = HIGHEST_LEVEL
     """The highest data format level that the node advertises, which caps the level of the cluster."""
     console: bool = True
     """Whether the node serves the web console at `/ui/`."""
@@ -252,23 +252,25 @@ class ClusterConfig:
         setting, found = "raft_tls", []
         try:
             if self.raft_tls is not None:
-                files = self.raft_tls.of(node)
+                files = self.raft_tls.files_for_node(node)
                 certificates.load(files, node)
                 found += certificates.certificate_warnings(files)
             setting = "http_tls"
             if self.http_tls is not None:
-                shown = self.http_tls.of(node)
-                server_certificates.load(shown)
-                authorities = [] if self.raft_tls is None else [self.raft_tls.of(node).ca]
+                shown = self.http_tls.files_for_node(node)
+                server_certificates.load_server_context(shown)
+                authorities = (
+                    [] if self.raft_tls is None else [self.raft_tls.files_for_node(node).ca]
+                )
                 if shown.ca is not None:
                     authorities.append(shown.ca)
                 host = self.node(node).http.host
-                found += server_certificates.warnings(shown, host, authorities)
+                found += server_certificates.find_certificate_warnings(shown, host, authorities)
         except CertificateError as error:
             raise ConfigError(self.file, f"$.{setting}.{error.field}", str(error)) from error
         return found
 
-    def check_certificates_here(self) -> list[str]:
+    def check_local_certificates(self) -> list[str]:
         """Verify the TLS files of every node that has some on this machine, and return warnings.
 
         If TLS is configured, the files of at least one node must be present.
@@ -283,7 +285,9 @@ class ClusterConfig:
         ]
 
     def _has_certificate(self, node: str) -> bool:
-        files = [each.of(node) for each in (self.raft_tls, self.http_tls) if each is not None]
+        files = [
+            each.files_for_node(node) for each in (self.raft_tls, self.http_tls) if each is not None
+        ]
         return any(each.certificate.exists() or each.key.exists() for each in files)
 
     def http_url(self, node: NodeConfig) -> str:
@@ -301,7 +305,7 @@ class ClusterConfig:
         return ",".join(self.http_url(node) for node in self.nodes)
 
     @property
-    def survives(self) -> int:
+    def failures_tolerated(self) -> int:
         """The number of nodes that can fail without losing the quorum."""
         return tolerated_failures(len(self.nodes))
 
@@ -313,7 +317,7 @@ class ClusterConfig:
 
 def check_name(path: Path, where: str, name: str) -> None:
     """Raise `ConfigError` unless `name` is a valid cluster, node or quota name."""
-    if not is_name(name):
+    if not is_valid_name(name):
         raise ConfigError(
             path, where, f"{values.format_value(where, name)} is not a name: {NAME_RULE}"
         )

@@ -162,9 +162,13 @@ def _normalize_section(
     fields = {each.encode_name: each for each in msgspec.structs.fields(struct)}
     normalized = {}
     for name, each in value.items():
-        if isinstance(name, str) and (invisible := spelling.hidden(name)) is not None:
+        if (
+            isinstance(name, str)
+            and (invisible := spelling.find_invisible_character(name)) is not None
+        ):
             raise InvalidSettingValue(
-                where, f"{name!r} has {spelling.described(invisible[0])}; type an ordinary space"
+                where,
+                f"{name!r} has {spelling.describe_character(invisible[0])}; type an ordinary space",
             )
         field = fields.get(name)
         if field is None:
@@ -187,11 +191,11 @@ def _check_string(value: Any, where: str) -> Any:
     if isinstance(value, str):
         if "secret" in where and not where.endswith("_file"):
             return value
-        invisible = spelling.hidden(value)
+        invisible = spelling.find_invisible_character(value)
         if invisible is not None and not invisible[0].isascii():
             raise InvalidSettingValue(
                 where,
-                f"{value!r} has {spelling.described(invisible[0])}; delete it, or type an ordinary space",
+                f"{value!r} has {spelling.describe_character(invisible[0])}; delete it, or type an ordinary space",
             )
         if len(value) > 1 and value[0] in _TYPOGRAPHIC_QUOTES and value[-1] in _TYPOGRAPHIC_QUOTES:
             raise InvalidSettingValue(

@@ -6,7 +6,7 @@ through `NodePort` and has no dependency on Raft.
 """
 
 from holdfast_coordinator.http.server.app import (
-    HttpFailure,
+    HttpListenError,
     HttpServer,
     create_app,
     new_session_id,
@@ -16,7 +16,7 @@ from holdfast_coordinator.http.server.app import (
 from holdfast_coordinator.http.server.metrics import Metrics
 
 __all__ = [
-    "HttpFailure",
+    "HttpListenError",
     "HttpServer",
     "Metrics",
     "create_app",

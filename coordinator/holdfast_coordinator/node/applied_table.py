@@ -33,7 +33,7 @@ NEW_TURN_GAP_NS: Final = 50_000
 """The shortest gap between two applied entries that shows that the event loop ran in between."""
 
 
-class HalfApplied(RuntimeError):
+class HalfAppliedError(RuntimeError):
     """The lock table was read in the middle of a log entry, because the caller did not await `readable_table`."""
 
 
@@ -67,20 +67,20 @@ class AppliedTable:
         """The time taken to apply the last entry, including pauses for the event loop."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_table_readable(self) -> bool:
         """Whether the lock table may be read now, because no entry is partly applied."""
         return self._is_readable
 
     @property
     def machine(self) -> Machine:
-        """The lock table; access raises `HalfApplied` while an entry is partly applied."""
+        """The lock table; access raises `HalfAppliedError` while an entry is partly applied."""
         if not self._is_readable:
-            raise HalfApplied(
+            raise HalfAppliedError(
                 "the lock table cannot be read while a log entry is half applied; await `readable_table()` first"
             )
         return self._machine
 
-    async def whole(self) -> Machine:
+    async def readable_table(self) -> Machine:
         """Wait until no entry is partly applied and return the lock table; read it before the next `await`."""
         while not self._is_readable:
             woken = asyncio.get_running_loop().create_future()
@@ -118,7 +118,7 @@ class AppliedTable:
     def mutate_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
         """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
         self._is_readable, self.has_deadlines = False, True
-        yield from self._machine.applying(entry, outcomes)
+        yield from self._machine.apply_in_steps(entry, outcomes)
         self._mark_readable()
 
     def replace(self, machine: Machine) -> None:

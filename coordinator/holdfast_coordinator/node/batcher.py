@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from holdfast.table.codec import Addressed, Encoded, encode_batch
-from holdfast.table.levels import LOWEST
+from holdfast.table.codec import EncodedOperation, EncodedWithOrigin, encode_batch
+from holdfast.table.levels import LOWEST_LEVEL
 from holdfast_coordinator.node.batch_delay import BatchDelay
 
 ELAPSED_MS_MAX: Final = 500
@@ -57,7 +57,7 @@ HEADER_BYTES_MAX: Final = 64
 """The maximum size of an entry or message excluding its operations."""
 
 
-def count_within_limit(operations: Iterable[Encoded], count_max: int) -> int:
+def count_within_limit(operations: Iterable[EncodedOperation], count_max: int) -> int:
     """Return how many leading operations fit into one message; the first always does."""
     room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
     count = 0
@@ -91,7 +91,7 @@ class Batcher:
         self._applied = applied
         self.term = 0
         """The Raft term for which operations are being queued."""
-        self._queue: deque[Addressed] = deque()
+        self._queue: deque[EncodedWithOrigin] = deque()
         self._accepted_ranges: dict[str, tuple[int, int, int]] = {}
         """Each node's boot counter and the first and last sequence numbers accepted from it."""
         self._accounted_ns = 0
@@ -116,7 +116,7 @@ class Batcher:
         self._time_only_index = 0
 
     def enqueue(
-        self, node: str, boot: int, first_sequence: int, operations: Sequence[Encoded]
+        self, node: str, boot: int, first_sequence: int, operations: Sequence[EncodedOperation]
     ) -> None:
         """Queue a node's operations, numbered consecutively from `first_sequence`.
 
@@ -150,7 +150,7 @@ class Batcher:
         last_index: int,
         commit_index: int,
         has_deadlines: bool,
-        level: int = LOWEST,
+        level: int = LOWEST_LEVEL,
         raises: bool = False,
     ) -> bytes | None:
         """Return the entry to append at `last_index + 1`, or None if none is due or too many are uncommitted.
@@ -182,7 +182,7 @@ class Batcher:
 
         # The rule of `count_within_limit`, applied while dequeuing.
         queue = self._queue
-        operations: list[Addressed] = []
+        operations: list[EncodedWithOrigin] = []
         room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
         while queue and len(operations) < OPERATIONS_PER_ENTRY_MAX:
             room -= len(queue[0][3]) + ORIGIN_BYTES_MAX

@@ -15,27 +15,27 @@ from typing import Any
 
 from holdfast.table import Limits, Machine, Quota, decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import compactor, snapshots
 
 
-def command() -> tuple[str, ...]:
+def subprocess_command() -> tuple[str, ...]:
     """Return the command line that starts the snapshot subprocess with the current interpreter."""
     return (sys.executable, "-m", "holdfast_coordinator.node.compaction")
 
 
-def parameters(limits: Limits) -> dict[str, Any]:
+def job_parameters(limits: Limits) -> dict[str, Any]:
     """Serialize the lock table's limits for the snapshot subprocess, since they affect the replay."""
     return {"limits": dataclasses.asdict(limits)}
 
 
-def limits_of(serialized: dict[str, Any]) -> Limits:
+def parse_limits(serialized: dict[str, Any]) -> Limits:
     """Rebuild the lock table's limits from their serialized form in a snapshot job."""
     quotas = tuple(Quota(**quota) for quota in serialized["quotas"])
     return Limits(**{**serialized, "quotas": quotas})
 
 
-def inspect(path: Path) -> dict[str, object]:
+def inspect_snapshot(path: Path) -> dict[str, object]:
     """Verify a snapshot file and return the fields that `holdfast snapshot inspect` shows.
 
     Raises:
@@ -43,7 +43,7 @@ def inspect(path: Path) -> dict[str, object]:
         OSError: The file cannot be read.
     """
     header, payload = snapshots.inspect(path)
-    counts = Machine.restore(unwrap(payload)[1]).counts()
+    counts = Machine.restore(split_snapshot_payload(payload)[1]).counts()
     return {
         "cluster": header.cluster,
         "last_index": header.info.index,
@@ -57,14 +57,14 @@ def inspect(path: Path) -> dict[str, object]:
     }
 
 
-class Replayer:
-    """The lock table's implementation of `compactor.Replayer`, which rebuilds state from log entries.
+class LockTableReplayer:
+    """The lock table's implementation of `compactor.LockTableReplayer`, which rebuilds state from log entries.
 
     The constructor raises `ValueError` for an unreadable snapshot.
     """
 
     def __init__(self, serialized: dict[str, Any], payload: bytes | None) -> None:
-        limits = limits_of(serialized["limits"])
+        limits = parse_limits(serialized["limits"])
         self.machine = Machine(limits) if payload is None else Machine.restore(payload, limits)
 
     def apply(self, index: int, term: int, payload: bytes) -> None:
@@ -84,4 +84,4 @@ class Replayer:
 
 
 if __name__ == "__main__":
-    sys.exit(compactor.main(Replayer))
+    sys.exit(compactor.main(LockTableReplayer))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from holdfast.table import encode_operation
-from holdfast.table.codec import Encoded, readable
+from holdfast.table.codec import EncodedOperation, sanitize_operation
 from holdfast_coordinator.node.batcher import count_within_limit
 from holdfast_coordinator.node.submissions import FutureSubmission
 
@@ -46,7 +46,7 @@ _Counter = Annotated[int, msgspec.Meta(gt=0, lt=2**53)]
 
 _encode_message: Final = msgspec.msgpack.Encoder().encode
 _decode_message: Final = msgspec.msgpack.Decoder(
-    tuple[_Version, _Counter, _Counter, list[Encoded]]
+    tuple[_Version, _Counter, _Counter, list[EncodedOperation]]
 ).decode
 """The decoder of a forwarding message: version, boot counter, first sequence number and operations."""
 
@@ -55,7 +55,7 @@ class UnreadableMessage(ValueError):
     """A peer's message could not be decoded as forwarded operations."""
 
 
-class Forwarding:
+class OperationForwarder:
     """The component that sends a node's operations to the leader and, on the leader, receives them.
 
     `leader` is the current leader's name, if known.
@@ -131,7 +131,7 @@ class Forwarding:
             else:
                 return  # resent on reconnection, or by `retry_stalled`
 
-    def _send(self, leader: str, first: int, operations: list[Encoded]) -> int:
+    def _send(self, leader: str, first: int, operations: list[EncodedOperation]) -> int:
         """Send the leader as many operations as fit into one message, and return how many were sent."""
         count = count_within_limit(operations, OPERATIONS_PER_MESSAGE_MAX)
         message = (MESSAGE_VERSION, self._engine.boot, first, operations[:count])
@@ -185,5 +185,7 @@ class Forwarding:
                 f"the operations forwarded by {peer} cannot be decoded"
             ) from error
         self.begin_leading(self._engine.term)
-        self._batcher.enqueue(peer, boot, first_sequence, [readable(each) for each in operations])
+        self._batcher.enqueue(
+            peer, boot, first_sequence, [sanitize_operation(each) for each in operations]
+        )
         self._engine.wake()

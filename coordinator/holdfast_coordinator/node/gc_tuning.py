@@ -27,7 +27,7 @@ by default.
 """
 
 
-class Collector:
+class GcTuner:
     """A garbage collector hook that freezes long-lived objects to shorten pauses."""
 
     def __init__(self, collections_per_sweep: int = COLLECTIONS_PER_SWEEP) -> None:

@@ -16,7 +16,7 @@ from holdfast_coordinator.node.types import AdminRefused, NodeState, NodeStatus
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-    from holdfast_coordinator.node.peer_levels import PeerLevels
+    from holdfast_coordinator.node.peer_levels import FormatLevelTracker
     from holdfast_coordinator.node.types import AddressBook
     from holdfast_coordinator.raft.membership.configuration import Member
     from holdfast_coordinator.raft.ports import EnginePort
@@ -36,7 +36,7 @@ class MembershipView:
         name: str,
         addresses: Mapping[str, tuple[str, str]],
         book: AddressBook | None,
-        levels: PeerLevels,
+        levels: FormatLevelTracker,
     ) -> None:
         self.book = book
         self._name = name

@@ -21,25 +21,30 @@ from typing import Any, Final, cast
 import structlog
 
 from holdfast._version import __version__
-from holdfast.table import Levels, Limits, Machine, decode_entry, level_of
+from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek_format_level
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import HIGHEST, KNOWN, MEMBERS_CHANGE, needed
+from holdfast.table.levels import (
+    HIGHEST_LEVEL,
+    MEMBERSHIP_CHANGES_LEVEL,
+    SUPPORTED_LEVELS,
+    required_level,
+)
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, AppliedTable
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, no_wall_clock
-from holdfast_coordinator.node.forwarding import Forwarding, UnreadableMessage
+from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.peer_levels import (
+    FormatLevelTracker,
     InvalidVersionReport,
-    PeerLevels,
     is_version_report,
 )
-from holdfast_coordinator.node.report import NodeReport, Vitals
+from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from holdfast_coordinator.node.types import (
     AddressBook,
@@ -47,7 +52,7 @@ from holdfast_coordinator.node.types import (
     ClusterStatus,
     Submission,
     Unknown,
-    overloaded,
+    overload_refusal,
     removed_node_refusal,
 )
 from holdfast_coordinator.raft import EngineFailure
@@ -91,8 +96,8 @@ class Node:
     leader: str | None = cast("Any", property(attrgetter("_forwarding.leader")))
     members_revision: int = cast("Any", property(attrgetter("_members.revision")))
     machine: Machine = cast("Any", property(attrgetter("_table.machine")))
-    whole: Callable[[], Coroutine[Any, Any, Machine]] = cast(
-        "Any", property(attrgetter("_table.whole"))
+    readable_table: Callable[[], Coroutine[Any, Any, Machine]] = cast(
+        "Any", property(attrgetter("_table.readable_table"))
     )
     """A coroutine function that returns the lock table once no entry is partly applied."""
 
@@ -108,7 +113,7 @@ class Node:
         members: Mapping[str, tuple[str, str]],
         session_ref_key: bytes,
         addresses: AddressBook | None = None,
-        levels: Levels = KNOWN,
+        levels: FormatLevelRange = SUPPORTED_LEVELS,
         steps_per_turn: int = STEPS_PER_TURN,
     ) -> None:
         self.name = name
@@ -119,7 +124,7 @@ class Node:
         self._limits = limits
         self._cluster = cluster
         self._session_ref_key = hashlib.blake2b(session_ref_key, digest_size=32).digest()
-        self._levels = PeerLevels(name, members, levels, __version__)
+        self._levels = FormatLevelTracker(name, members, levels, __version__)
         self._members = MembershipView(name, members, addresses, self._levels)
         self._submissions = SubmissionTracker()
         self._admission = AdmissionController()
@@ -131,12 +136,14 @@ class Node:
         """A callback that receives the time in seconds taken to apply each entry."""
         self.outcomes_observer: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
         """A callback that receives all outcomes of each entry, including those without a waiting caller."""
-        self.vitals: Callable[[], Vitals] = Vitals
+        self.vitals: Callable[[], ProcessHealth] = ProcessHealth
         """A callback that supplies process health data for `report`."""
         self.engine = engine = engine_factory(self)
         self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied)
         self._lag = ReplicationLag(engine)
-        self._forwarding = Forwarding(name, engine, self._submissions, self._batcher, clock_ns)
+        self._forwarding = OperationForwarder(
+            name, engine, self._submissions, self._batcher, clock_ns
+        )
         self._orphans = OrphanCleaner(name, engine, self._table, self._forwarding)
 
     # -- lifecycle -------------------------------------------------------------------------------------
@@ -191,7 +198,7 @@ class Node:
         pending = self._submissions
         return not self._admission.has_capacity(pending.in_flight, len(pending.waiting))
 
-    def turn_away(self, tenant: str = "") -> int | None:
+    def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None."""
         pending, admission = self._submissions, self._admission
         if admission.has_capacity(pending.in_flight, len(pending.waiting), tenant):
@@ -203,7 +210,7 @@ class Node:
         now_ns, pending = self._clock_ns(), self._submissions
         admitted: Iterable[Submission] = submissions
         needs_only_capacity_check = (
-            self._table.level == HIGHEST and self._members.includes_this_node
+            self._table.level == HIGHEST_LEVEL and self._members.includes_this_node
         )
         in_flight = len(pending.admitted) + len(pending.outstanding)
         if not needs_only_capacity_check or not self._admission.try_admit_batch(
@@ -230,7 +237,7 @@ class Node:
             if refused is None:
                 yield submission
             else:
-                submission.answer(refused)
+                submission.respond(refused)
 
     def abandon(self, submission: Submission) -> None:
         """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""
@@ -246,9 +253,9 @@ class Node:
         raise AssertionError(f"a read barrier had the unexpected outcome {type(outcome).__name__}")
 
     @property
-    def is_whole(self) -> bool:
+    def is_table_readable(self) -> bool:
         """Whether the lock table may be read now, because no entry is partly applied."""
-        return self._table.is_whole
+        return self._table.is_table_readable
 
     async def step_down(self) -> str:
         """Transfer leadership and return the new leader's name, or raise `AdminRefused`.
@@ -272,7 +279,7 @@ class Node:
         await self.engine.remove_member(name)
 
     def _require_membership_change_support(self) -> None:
-        if self._table.level < MEMBERS_CHANGE:
+        if self._table.level < MEMBERSHIP_CHANGES_LEVEL:
             detail = "membership cannot change until every node of the cluster runs this version; see `holdfast doctor`"
             raise AdminRefused("conflict", detail)
 
@@ -303,7 +310,7 @@ class Node:
         return unsubscribe
 
     @property
-    def keeps_house(self) -> bool:
+    def is_housekeeping_alive(self) -> bool:
         """Whether the housekeeping timer still runs; without it, waiting callers would never time out."""
         timer = self._housekeeping
         late = asyncio.get_running_loop().time() - (timer.when() if timer is not None else 0.0)
@@ -373,7 +380,7 @@ class Node:
         level = reached
         if reached < highest:
             self._members.refresh(engine)
-            level = max(reached, self._levels.common(engine.connected_peers))
+            level = max(reached, self._levels.highest_common_level(engine.connected_peers))
         return batcher.next_entry(
             term,
             last_index=engine.last_index,
@@ -425,7 +432,7 @@ class Node:
                         self._orphans.release_or_withdraw(orphan)
                 else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
                     del pending.outstanding[origin.sequence]
-                    submission.answer(outcome)
+                    submission.respond(outcome)
                 if number >= RESPONSES_BEFORE_YIELD:
                     yield
         for callback in self._apply_callbacks.values():
@@ -437,8 +444,8 @@ class Node:
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
         retry with the same request id returns the real outcome.
         """
-        machine = yield from Machine.restoring(payload, self._limits)
-        if (why_not := self._levels.supported.why_not(machine.level)) is not None:
+        machine = yield from Machine.restore_in_steps(payload, self._limits)
+        if (why_not := self._levels.supported.explain_unsupported(machine.level)) is not None:
             raise EngineFailure(f"the snapshot of entry {index} {why_not}")
         self._table.replace(machine)
         boot = self.engine.boot
@@ -478,7 +485,7 @@ class Node:
         report = self._levels.record_report(peer, payload)
         own = self._levels.supported
         if report.level > own.highest:
-            raise EngineFailure(f"the log of {peer} {own.why_not(report.level)}")
+            raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
         if report.highest < self._table.level:
             log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
         if self.engine.is_leader:
@@ -513,7 +520,7 @@ class Node:
         """Admit an operation and return None, or return the refusal that keeps it out of the log."""
         if not self._members.includes_this_node:
             return removed_node_refusal(self.name)
-        if needed(operation) > self._table.level:
+        if required_level(operation) > self._table.level:
             return self._refuse_until_upgraded(operation)
         pending, admission = self._submissions, self._admission
         waiting = len(pending.waiting)
@@ -522,16 +529,16 @@ class Node:
         ):
             return None
         wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
-        return overloaded(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
+        return overload_refusal(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
 
     def _refuse_until_upgraded(self, operation: Operation) -> Refused:
         """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""
-        level = needed(operation)
+        level = required_level(operation)
         detail = (
             "this operation is unavailable until every node of the cluster runs this version (format level "
             f"{level}); see `holdfast doctor`"
         )
-        common = self._levels.common(self.engine.connected_peers)
+        common = self._levels.highest_common_level(self.engine.connected_peers)
         # A new cluster raises its level when its last node connects. Only an acquire waits for that; a release must
         # free its lock now.
         awaits_peer = common == 0 and isinstance(operation, Acquire)
@@ -542,7 +549,7 @@ class Node:
     def _last_applied(self, node: str, boot: int) -> int:
         """Return the last applied sequence number of one boot of `node`, or 0 while an entry is partly applied."""
         table = self._table
-        return table.machine.last_sequence(node, boot) if table.is_whole else 0
+        return table.machine.last_sequence(node, boot) if table.is_table_readable else 0
 
     def _log_leader(self, leader: str | None, term: int) -> None:
         before = self.leader
@@ -589,7 +596,7 @@ class Node:
         self._housekeeping = loop.call_later(TICK_INTERVAL_MS / 1000, self._on_timer)
 
 
-def why_not_readable(payload: bytes, levels: Levels) -> str | None:
+def why_not_readable(payload: bytes, levels: FormatLevelRange) -> str | None:
     """Return why a log entry's format level is not among the supported `levels`, or None."""
-    level = level_of(payload)
-    return None if level is None else levels.why_not(level)
+    level = peek_format_level(payload)
+    return None if level is None else levels.explain_unsupported(level)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import ATTEMPTS
+from holdfast.table.levels import ATTEMPTS_LEVEL
 from holdfast.table.operations import Acquire, Release, ReleaseWithOutcome, Withdraw
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.applied_table import AppliedTable
-    from holdfast_coordinator.node.forwarding import Forwarding
+    from holdfast_coordinator.node.forwarding import OperationForwarder
     from holdfast_coordinator.node.submissions import OrphanedAcquire
     from holdfast_coordinator.node.types import Submission, Unknown
     from holdfast_coordinator.raft.ports import EnginePort
@@ -42,7 +42,7 @@ class OrphanCleaner:
     """The component that releases the grants and withdraws the waiters of disconnected callers."""
 
     def __init__(
-        self, name: str, engine: EnginePort, table: AppliedTable, forwarding: Forwarding
+        self, name: str, engine: EnginePort, table: AppliedTable, forwarding: OperationForwarder
     ) -> None:
         self._name = name
         self._engine = engine
@@ -71,7 +71,7 @@ class OrphanCleaner:
             self._release_unused(operation.session, token)
 
     def _release_unused(self, session: str, token: int) -> None:
-        if self._table.level >= ATTEMPTS:
+        if self._table.level >= ATTEMPTS_LEVEL:
             self._forwarding.propose(ReleaseWithOutcome(session, token, "unused"))
         else:
             self._forwarding.propose(Release(session, token))
@@ -86,7 +86,10 @@ class OrphanCleaner:
         self._disconnected_since_ns = {name: since_ns.get(name, now_ns) for name in disconnected}
         if not (dead := frozenset(self._dead_peers(now_ns))):
             return
-        if not all(future.done() for future in self._withdrawals) or not self._table.is_whole:
+        if (
+            not all(future.done() for future in self._withdrawals)
+            or not self._table.is_table_readable
+        ):
             return  # retried in the next housekeeping round
         waiters = self._table.machine.attachments_without_request_id(
             dead, WITHDRAWALS_PER_ROUND_MAX

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgpack
 
-from holdfast.table.levels import LEVEL_MAX, Levels
+from holdfast.table.levels import LEVEL_MAX, FormatLevelRange
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -49,10 +49,12 @@ class InvalidVersionReport(ValueError):
     """A peer's message could not be decoded as a version report."""
 
 
-class PeerLevels:
+class FormatLevelTracker:
     """The tracker of which log format levels each cluster member supports."""
 
-    def __init__(self, node: str, members: Iterable[str], own: Levels, version: str) -> None:
+    def __init__(
+        self, node: str, members: Iterable[str], own: FormatLevelRange, version: str
+    ) -> None:
         self.supported = own
         self._node = node
         self._others = tuple(sorted(set(members) - {node}))
@@ -84,7 +86,7 @@ class PeerLevels:
         """Return the peer's latest version report, or None."""
         return self._reports.get(peer)
 
-    def common(self, connected: Collection[str]) -> int:
+    def highest_common_level(self, connected: Collection[str]) -> int:
         """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
         highest = self.supported.highest
         for peer in self._others:

@@ -31,7 +31,7 @@ def why_not_ready(node: NodePort) -> str | None:
     return f"behind the leader's commit index for {lag_ms} ms"
 
 
-def sentence(node: NodePort) -> str:
+def format_status_line(node: NodePort) -> str:
     """Describe the node's state in one line, such as `leader in term 7, serving`."""
     status = node.status()
     role = (

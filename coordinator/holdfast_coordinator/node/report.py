@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class SyncTimes:
+class DiskSyncTimes:
     """Latency statistics of recent journal syncs, in microseconds; all 0 before the first sync."""
 
     count: int = 0
@@ -34,13 +34,13 @@ class CertificateReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Vitals:
+class ProcessHealth:
     """The health data of a node's process: disk latency, certificates, settings, free space and stalls.
 
     `settings` holds those that should match on all nodes, as text or digests. `disk_free_bytes` is None if unknown.
     """
 
-    syncs: SyncTimes = SyncTimes()
+    syncs: DiskSyncTimes = DiskSyncTimes()
     certificates: tuple[CertificateReport, ...] = ()
     settings: Mapping[str, str] = field(default_factory=dict)
     disk_free_bytes: int | None = None
@@ -74,4 +74,4 @@ class NodeReport:
     boot: int
     """The number of times this node's data directory has been opened."""
     peers: tuple[PeerReport, ...] = ()
-    vitals: Vitals = Vitals()
+    vitals: ProcessHealth = ProcessHealth()

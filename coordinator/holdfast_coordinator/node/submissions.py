@@ -46,12 +46,12 @@ class FutureSubmission(Submission):
         """Whether the caller's future is resolved or cancelled."""
         return self.future.done()
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         """Resolve the caller's future with `outcome`."""
         self.future.set_result(outcome)
 
     @property
-    def taken(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> Outcome | Unknown | None:
         """The delivered outcome, or None if the future is pending or cancelled."""
         future = self.future
         return future.result() if future.done() and not future.cancelled() else None
@@ -148,7 +148,7 @@ class SubmissionTracker:
         if submission is None:
             return None
         if not submission.is_answered:
-            submission.answer(outcome)
+            submission.respond(outcome)
             return None
         if isinstance(outcome, Granted) and submission.is_acquire_without_request_id:
             return OrphanedAcquire(submission, outcome)
@@ -178,7 +178,7 @@ class SubmissionTracker:
     def abandon(self, submission: Submission) -> OrphanedAcquire | None:
         """Mark a submission's caller as disconnected, and return any waiter or unreceived grant to undo."""
         submission.abandoned = True
-        outcome = submission.taken
+        outcome = submission.delivered_outcome
         if outcome is not None:
             if isinstance(outcome, Granted) and submission.is_acquire_without_request_id:
                 return OrphanedAcquire(submission, outcome)

@@ -25,7 +25,7 @@ __all__ = [
     "AddressBook",
     "AdminRefused",
     "ClusterStatus",
-    "Moved",
+    "MovedMember",
     "NodePort",
     "NodeState",
     "NodeStatus",
@@ -34,7 +34,7 @@ __all__ = [
     "StorageStatus",
     "Submission",
     "Unknown",
-    "overloaded",
+    "overload_refusal",
 ]
 
 NodeState = Literal["leader", "follower", "candidate", "unreachable", "unknown"]
@@ -66,17 +66,17 @@ class Submission:
         self.sequence = 0
         self.abandoned = False
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         """Deliver the outcome to the caller; called at most once, and must be fast and not raise."""
         raise NotImplementedError
 
     def respond_if_pending(self, outcome: Outcome | Unknown) -> None:
         """Deliver the outcome unless the caller already has a response or has disconnected."""
         if not self.is_answered:
-            self.answer(outcome)
+            self.respond(outcome)
 
     @property
-    def taken(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> Outcome | Unknown | None:
         """The outcome that was or is being delivered to the caller, or None."""
         return None
 
@@ -86,7 +86,7 @@ class Submission:
         return isinstance(self.operation, Acquire) and self.operation.request_id is None
 
 
-def overloaded(retry_after_ms: int) -> Overloaded:
+def overload_refusal(retry_after_ms: int) -> Overloaded:
     """Build the refusal that an overloaded node returns, with its retry delay."""
     detail = "this node is overloaded; retry later"
     return Overloaded("overloaded", detail, retry_after_ms=retry_after_ms)
@@ -141,7 +141,7 @@ class ClusterStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class MovedMember:
     """A member's new addresses: the `http` URL, `raft` as `host:port`, and the latter parsed as `address`."""
 
     name: str
@@ -157,7 +157,7 @@ class AddressBook(Protocol):
     def epoch(self) -> int:
         """The version number of the most recently loaded addresses."""
 
-    def reread(self, connected: frozenset[str]) -> tuple[Moved, ...]:
+    def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
         """Reload the addresses and return the members that moved, given the currently `connected` peers.
 
         Raises:
@@ -172,7 +172,7 @@ class NodePort(Protocol):
     def machine(self) -> Machine:
         """The local replica of the lock table; access raises `HalfApplied` while an entry is partly applied."""
 
-    async def whole(self) -> Machine:
+    async def readable_table(self) -> Machine:
         """Wait until no entry is partly applied, and return the local replica of the lock table.
 
         Read the table before the next `await`, and never modify it.
@@ -193,7 +193,7 @@ class NodePort(Protocol):
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
         """Replicate an operation on behalf of `tenant` and return its final outcome.
 
-        A `no_leader` or `overloaded` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
+        A `no_leader` or `overload_refusal` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
         has disconnected: the node withdraws its waiter, and releases a grant without a request id.
         """
 
@@ -201,7 +201,7 @@ class NodePort(Protocol):
     def is_full(self) -> bool:
         """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
 
-    def turn_away(self, tenant: str = "") -> int | None:
+    def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None.
 
         This lets a handler refuse a request before parsing it.

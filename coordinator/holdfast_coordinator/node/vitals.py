@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.reading.certificate_dates import not_after_ms
 from holdfast.table.limits import digest
-from holdfast_coordinator.node.report import CertificateReport, SyncTimes, Vitals
+from holdfast_coordinator.node.report import CertificateReport, DiskSyncTimes, ProcessHealth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -21,26 +21,26 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.config import ClusterConfig
 
-SYNCS_KEPT: Final = 1_000
+SYNC_SAMPLES_MAX: Final = 1_000
 """The number of recent disk sync durations kept for statistics.
 
 This covers seconds under load or minutes when idle, and is enough for a 99th percentile.
 """
 
 
-class VitalSigns:
+class HealthCollector:
     """The collector of a node process's health data; `stalls` returns the number of event loop stalls."""
 
     def __init__(
         self, config: ClusterConfig, node: str, *, stalls: Callable[[], int] = lambda: 0
     ) -> None:
-        self._settings = settings_of(config)
+        self._settings = summarize_settings(config)
         self._files = certificate_files(config, node)
         self._data_dir = config.node(node).data_dir
         self._stalls = stalls
-        self._syncs: deque[float] = deque(maxlen=SYNCS_KEPT)
+        self._syncs: deque[float] = deque(maxlen=SYNC_SAMPLES_MAX)
 
-    def observing(self, observer: Callable[[float], None]) -> Callable[[float], None]:
+    def wrap_sync_observer(self, observer: Callable[[float], None]) -> Callable[[float], None]:
         """Return a callback that records each disk sync's duration and passes it on to `observer`."""
         keep = self._syncs.append
 
@@ -50,9 +50,9 @@ class VitalSigns:
 
         return observe
 
-    def read(self) -> Vitals:
+    def read(self) -> ProcessHealth:
         """Collect the current health data, reading the certificate files and free disk space."""
-        return Vitals(
+        return ProcessHealth(
             syncs=sync_times(self._syncs),
             certificates=tuple(_inspect_certificate(use, file) for use, file in self._files),
             settings=self._settings,
@@ -65,17 +65,17 @@ def certificate_files(config: ClusterConfig, node: str) -> list[tuple[str, Path]
     """Return `(setting, file)` for every certificate that this node presents or trusts."""
     files: list[tuple[str, Path]] = []
     if config.raft_tls is not None:
-        raft = config.raft_tls.of(node)
+        raft = config.raft_tls.files_for_node(node)
         files += [("raft_tls.certificate", raft.certificate), ("raft_tls.ca", raft.ca)]
     if config.http_tls is not None:
-        http = config.http_tls.of(node)
+        http = config.http_tls.files_for_node(node)
         files.append(("http_tls.certificate", http.certificate))
         if http.ca is not None:
             files.append(("http_tls.ca", http.ca))
     return files
 
 
-def settings_of(config: ClusterConfig) -> dict[str, str]:
+def summarize_settings(config: ClusterConfig) -> dict[str, str]:
     """Summarize the settings that should match on all nodes.
 
     `limits` must match: nodes with different limits reject each other.
@@ -98,13 +98,13 @@ def settings_of(config: ClusterConfig) -> dict[str, str]:
     }
 
 
-def sync_times(seconds: Sequence[float]) -> SyncTimes:
+def sync_times(seconds: Sequence[float]) -> DiskSyncTimes:
     """Compute the median, 99th percentile and maximum of disk sync durations, in microseconds."""
     if not seconds:
-        return SyncTimes()
+        return DiskSyncTimes()
     microseconds = sorted(round(each * 1e6) for each in seconds)
     count = len(microseconds)
-    return SyncTimes(
+    return DiskSyncTimes(
         count, microseconds[count // 2], microseconds[count * 99 // 100], microseconds[-1]
     )
 

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, cast
 
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import (
-    AdmitRequest,
-    ChangeRequest,
+    AdmitDirectoryRequest,
     LeadershipTransferRequest,
+    MemberChangeRequest,
 )
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.snapshots import (
-    Header,
+    SnapshotHeader,
     SnapshotInfo,
     SnapshotReader,
     encode_header,
@@ -120,7 +120,7 @@ class AdminCommands:
         if not is_proposed:
             if kernel.is_leader:
                 raise AdminRefused("conflict", "a membership change is in progress; retry shortly")
-            self._send_to_leader(leader, AdmitRequest(name, directory))
+            self._send_to_leader(leader, AdmitDirectoryRequest(name, directory))
         self._scheduler.wake()
 
         def is_admitted() -> bool:
@@ -171,7 +171,7 @@ class AdminCommands:
     async def take_snapshot(self) -> SnapshotInfo | None:
         """Take a snapshot now, and return its description, or None if no snapshot was taken."""
         compactor = self._resources.compactor
-        return None if compactor is None else await compactor.take_now()
+        return None if compactor is None else await compactor.take_snapshot_now()
 
     async def open_backup(self) -> tuple[bytes, SnapshotReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
@@ -190,7 +190,7 @@ class AdminCommands:
         if (info := store.newest) is None or info.index < applied:
             detail = f"{self._node} could not take a snapshot; check its log, or try another node"
             raise AdminRefused("conflict", detail)
-        header = Header(info, resources.config.cluster, installed=False)
+        header = SnapshotHeader(info, resources.config.cluster, installed=False)
         return encode_header(header), store.open(info)
 
     async def _forward_change(
@@ -199,7 +199,7 @@ class AdminCommands:
         """Send a membership change to the leader, and wait until the leader appends or refuses it."""
         self._request_number += 1
         number, responses = self._request_number, kernel.change_responses
-        self._send_to_leader(leader, ChangeRequest(number, adds, member))
+        self._send_to_leader(leader, MemberChangeRequest(number, adds, member))
         responses[number] = None
         try:
             await self._wait_until(lambda: responses[number] is not None, COMMIT_TIMEOUT_SECONDS)

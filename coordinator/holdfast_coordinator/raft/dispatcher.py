@@ -68,12 +68,12 @@ class PeerEventDispatcher:
         except Exception as error:  # noqa: BLE001 - any error stops the engine
             self._fail(error)
 
-    def on_full(self, peer: str) -> None:
+    def on_send_buffer_full(self, peer: str) -> None:
         """Pause replication to a peer whose send buffer is full."""
         if (kernel := self._resources.healthy_kernel) is not None:
             kernel.pause_peer(peer)
 
-    def on_room(self, peer: str) -> None:
+    def on_send_buffer_drained(self, peer: str) -> None:
         """Resume replication to a peer whose send buffer has drained."""
         if (kernel := self._resources.healthy_kernel) is not None:
             kernel.resume_peer(peer)

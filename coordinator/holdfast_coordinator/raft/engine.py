@@ -155,7 +155,7 @@ class Engine:
         return 0 if kernel is None else kernel.configuration.index
 
     @property
-    def silent_seconds(self) -> float:
+    def seconds_since_last_round(self) -> float:
         """Seconds since the engine's last round; a healthy engine runs at least one round a second."""
         return self._clock() - self._scheduler.last_round_at
 
@@ -293,4 +293,4 @@ class Engine:
             self.failed.exception()  # logged below; suppresses the asyncio warning
             log.error("engine stopped: %s", failure, exc_info=error)
         if self._resources.network is not None:
-            self._resources.network.silence()
+            self._resources.network.close_connections()

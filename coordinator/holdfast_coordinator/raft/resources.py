@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.config.certificates import (
     CertificateError,
-    Certificates,
+    PeerCertificates,
 )
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import ENTRY_OWN
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.membership.directory_gate import DirectoryGate
 from holdfast_coordinator.raft.membership.peers import (
     NEW_DIRECTORY,
     NEWCOMER,
-    PeerBook,
+    PeerRegistry,
     explain_refusal,
 )
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
@@ -32,7 +32,7 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport.peer_connection import (
     TransportConfig,
 )
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,11 +63,11 @@ class EngineResources:
         self._rng = rng
         self._fail = fail
         self.directory: DataDirectory | None = None
-        self.book: PeerBook | None = None
+        self.book: PeerRegistry | None = None
         self.journal: Journal | None = None
         self.snapshots: SnapshotStore | None = None
         self.kernel: Kernel | None = None
-        self.network: Network | None = None
+        self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
         self.healthy_kernel: Kernel | None = None
         """The kernel, or None once the engine has failed and must process no more messages."""
@@ -140,9 +140,9 @@ class EngineResources:
         if directory is not None:
             directory.close()
 
-    def _open_peer_registry(self, directory: DataDirectory) -> PeerBook:
+    def _open_peer_registry(self, directory: DataDirectory) -> PeerRegistry:
         config = self.config
-        registry = PeerBook.open(
+        registry = PeerRegistry.open(
             directory.files,
             node=config.node,
             directory=directory.id,
@@ -150,7 +150,7 @@ class EngineResources:
             limits=config.limits_digest,
             bootstrap=config.bootstrap,
         )
-        if registry.introduce().state == NEWCOMER:
+        if registry.build_introduction().state == NEWCOMER:
             log.warning(
                 "data directory %s is new: %s",
                 config.data_dir,
@@ -164,7 +164,7 @@ class EngineResources:
         if why_not_readable is None:
             return
         for command, index, _ in journal[:]:
-            why_not = why_not_readable(command[1:]) if command[:1] == ENTRY_OWN else None
+            why_not = why_not_readable(command[1:]) if command[:1] == ENTRY_APPLICATION else None
             if why_not is not None:
                 raise EngineFailure(f"log entry {index} in {self.config.data_dir} {why_not}")
 
@@ -190,17 +190,20 @@ class EngineResources:
         )
 
     def _create_network(
-        self, registry: PeerBook, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
-    ) -> Network:
+        self,
+        registry: PeerRegistry,
+        receiver: PeerEventDispatcher,
+        new_nonce: Callable[[int], bytes],
+    ) -> PeerNetwork:
         config = self.config
         try:
             files = config.certificates
-            certificates = None if files is None else Certificates(files, config.node)
+            certificates = None if files is None else PeerCertificates(files, config.node)
         except CertificateError as error:
             raise EngineFailure(
                 f"cannot use the certificate of node {config.node}: {error}"
             ) from error
-        return Network(
+        return PeerNetwork(
             TransportConfig(
                 cluster=config.cluster,
                 node=config.node,
@@ -215,7 +218,7 @@ class EngineResources:
             certificates=certificates,
         )
 
-    async def _start_listening(self, network: Network) -> None:
+    async def _start_listening(self, network: PeerNetwork) -> None:
         try:
             await network.start()
         except OSError as error:

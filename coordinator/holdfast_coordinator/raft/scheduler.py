@@ -112,7 +112,7 @@ class RoundScheduler:
         """Pass the kernel's current peers and their addresses to the network."""
         self._contacts = kernel.contacts
         if (network := self._resources.network) is not None:
-            network.meet({name: member.raft for name, member in self._contacts.items()})
+            network.set_members({name: member.raft for name, member in self._contacts.items()})
 
     def _run_round(self) -> None:
         kernel, network = self.running_kernel, self._resources.network
@@ -126,7 +126,7 @@ class RoundScheduler:
             self._is_round_scheduled = False
             self.last_round_at = now
             kernel.tick()
-            kernel.release(network.send_messages)
+            kernel.sync_and_send(network.send_messages)
             for condition, future in self._waiters:
                 if not future.done() and condition():
                     future.set_result(None)
@@ -202,4 +202,4 @@ class RoundScheduler:
         if self._resources.journal is not None:
             self._resources.journal.onOneSecondTimer()
         if self._resources.compactor is not None:
-            self._resources.compactor.consider()
+            self._resources.compactor.start_if_due()

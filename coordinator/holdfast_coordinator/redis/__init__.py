@@ -19,6 +19,6 @@
 Every key is a lock in the same lock table that all other clients use.
 """
 
-from holdfast_coordinator.redis.server import RedisFailure, RedisServer, start_redis
+from holdfast_coordinator.redis.server import RedisListenError, RedisServer, start_redis
 
-__all__ = ["RedisFailure", "RedisServer", "start_redis"]
+__all__ = ["RedisListenError", "RedisServer", "start_redis"]

@@ -139,7 +139,7 @@ class CommandDispatcher:
         ):
             return None
         caller = handshake.caller
-        return caller if caller.may_all else None
+        return caller if caller.can_access_all_keys else None
 
     def retry_fast_path_request(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Retry a failed fast-path request on the general path, or respond with its error."""

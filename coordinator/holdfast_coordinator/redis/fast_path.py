@@ -56,7 +56,7 @@ def translate_requests(
     The reply to a successful acquire is OK, and to a release 1. `is_release` recognizes the SHA-1 of a standard release
     script.
     """
-    standing, queues, limits = state.standing, state.queues, state.limits
+    occupants, queues, limits = state.occupants, state.queues, state.limits
     found: list[Operation | None] = []
     for caller, data in requests:
         operation: Operation | None = None
@@ -70,7 +70,7 @@ def translate_requests(
                     and _LENGTH_HEADERS.get(len(text)) == text_length
                     and len(options) <= _OPTIONS_BYTES_MAX
                     and (key := _decode_plain_key(name)) is not None
-                    and key not in standing
+                    and key not in occupants
                     and key not in queues
                     and limits.ttl_ms_min <= _parse_ttl_ms(options) < limits.ttl_ms_max
                     and text.isascii()
@@ -94,7 +94,7 @@ def translate_requests(
                     and not rest
                     and is_release(digest)
                     and (key := _decode_plain_key(name)) is not None
-                    and type(hold := standing.get(key)) is Hold
+                    and type(hold := occupants.get(key)) is Hold
                     and len(hold.keys) == 1
                     and hold.session.startswith(SESSION_PREFIX)
                     and (stored := hold.context) is not None

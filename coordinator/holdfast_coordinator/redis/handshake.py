@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast._version import __version__
-from holdfast_coordinator.access import EVERYBODY, Access, Identity, Right
-from holdfast_coordinator.http.auth.authentication import find
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry, Right
+from holdfast_coordinator.http.auth.authentication import find_identity
 from holdfast_coordinator.redis.commands import (
     COMMANDS,
     format_argument,
@@ -37,13 +37,15 @@ class ClientHandshake:
 
     def __init__(
         self,
-        access: Access | None,
+        access: IdentityRegistry | None,
         certificate: dict[str, object] | None,
         peer: str,
         client_id: int,
         node_count: int,
     ) -> None:
-        self.identity = EVERYBODY if access is None else find(access, [], certificate)
+        self.identity = (
+            UNRESTRICTED_IDENTITY if access is None else find_identity(access, [], certificate)
+        )
         self.version = 2
         self._access = access
         self._peer = peer
@@ -65,8 +67,8 @@ class ClientHandshake:
         if self._cached_caller is None:
             if self.identity is None:
                 raise CommandError("NOAUTH Authentication required.")
-            may_all = self.identity.may_all(Right.ACQUIRE)
-            self._cached_caller = Caller(self.identity, self._owner, may_all)
+            can_access_all_keys = self.identity.can_access_all_keys(Right.ACQUIRE)
+            self._cached_caller = Caller(self.identity, self._owner, can_access_all_keys)
         return self._cached_caller
 
     @property
@@ -120,7 +122,7 @@ class ClientHandshake:
             raise CommandError(
                 "ERR AUTH was sent, but authentication is disabled; remove the password, or set access in cluster.yml"
             )
-        identity: Identity | None = self._access.of_bearer(token)
+        identity: Identity | None = self._access.identify_by_token(token)
         if identity is None or user not in (b"default", b"", (identity.name or "").encode()):
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
         self.identity = identity

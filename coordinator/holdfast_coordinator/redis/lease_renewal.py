@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.operations import RenewSession
-from holdfast.table.table import remaining_of
+from holdfast.table.table import remaining_lease_ms
 from holdfast_coordinator.redis.view import SESSION_PREFIX
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ async def renew_persistent_locks(node: NodePort) -> None:
     """Renew the Redis locks without a TTL that no node has renewed recently."""
     due = []
     for session in await _find_persistent_sessions(node):
-        machine = await node.whole()
+        machine = await node.readable_table()
         if _is_renewal_due(machine, session):
             due.append(session)
     for begin in range(0, len(due), RENEWAL_BATCH_SIZE):
@@ -49,10 +49,10 @@ async def renew_persistent_locks(node: NodePort) -> None:
 
 
 async def _find_persistent_sessions(node: NodePort) -> list[str]:
-    names = list((await node.whole()).state.sessions)
+    names = list((await node.readable_table()).state.sessions)
     found = []
     for begin in range(0, len(names), SCAN_BATCH_SIZE):
-        machine = await node.whole()
+        machine = await node.readable_table()
         sessions, ttl_ms_max = machine.state.sessions, machine.state.limits.ttl_ms_max
         for name in islice(names, begin, begin + SCAN_BATCH_SIZE):
             session = sessions.get(name) if name.startswith(SESSION_PREFIX) else None
@@ -66,4 +66,4 @@ def _is_renewal_due(machine: Machine, name: str) -> bool:
     session = machine.state.sessions.get(name)
     if session is None:
         return False
-    return remaining_of(machine.state, session) < session.ttl_ms * (1 - 2 / SCANS_PER_LEASE)
+    return remaining_lease_ms(machine.state, session) < session.ttl_ms * (1 - 2 / SCANS_PER_LEASE)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Closed, Granted
-from holdfast_coordinator.node.applied_table import HalfApplied
-from holdfast_coordinator.node.batch_delay import Returning
+from holdfast_coordinator.node.applied_table import HalfAppliedError
+from holdfast_coordinator.node.batch_delay import ExpectedCallers
 from holdfast_coordinator.node.types import Submission
 from holdfast_coordinator.redis import fast_path
 
@@ -67,7 +67,7 @@ class FastPathRequest(Submission):
     stream: FastPathConnection
     batcher: RequestBatcher
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         """Pass the operation's outcome to the connection and record its latency."""
         self.is_answered = True
         batcher = self.batcher
@@ -122,7 +122,7 @@ class RequestBatcher:
         self._timer: asyncio.TimerHandle | None = None
         self._is_flushing = False
         """Whether a flush is in progress; new submissions then join it."""
-        self.returning: Final = Returning()
+        self.returning: Final = ExpectedCallers()
         self.latency_seconds = 0.0
 
     def queue_fast_path(self, stream: FastPathConnection) -> None:
@@ -160,7 +160,7 @@ class RequestBatcher:
                 self._parse_candidates()
             finally:
                 self._is_flushing = False
-        self.returning.came(self._count, has_waited=self._timer is not None)
+        self.returning.record_arrivals(self._count, has_waited=self._timer is not None)
         tenants, self._batches = self._batches, {}
         self._count, self._timer = 0, None
         for tenant, submissions in tenants.items():
@@ -176,7 +176,7 @@ class RequestBatcher:
         self._candidates = []
         try:
             state = self.node.machine.state
-        except HalfApplied:
+        except HalfAppliedError:
             found: list[Operation | None] = [None] * len(requests)
         else:
             found = fast_path.translate_requests(

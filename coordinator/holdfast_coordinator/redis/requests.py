@@ -19,8 +19,8 @@ from holdfast.protocol.problems import Problem
 from holdfast.table.operations import Acquire, Barrier
 from holdfast.table.outcomes import Closed, Granted, Overloaded, Refused
 from holdfast.wire import Code
-from holdfast_coordinator.http.server.rate_limits import ask_rates
-from holdfast_coordinator.node.applied_table import HalfApplied
+from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
+from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.protocol import Reply
 from holdfast_coordinator.redis.request_batcher import RequestBatcher
@@ -30,7 +30,7 @@ from holdfast_coordinator.redis.view import Caller, CommandError, KeyspaceView
 if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.http.server.metrics import Metrics
-    from holdfast_coordinator.http.server.rate_limits import Rates
+    from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.redis.request_batcher import FastPathRequest
 
@@ -68,7 +68,7 @@ class RequestContext:
     """The services shared by all Redis requests of a node; `new_session` generates an unguessable session id."""
 
     def __init__(
-        self, node: NodePort, metrics: Metrics, rates: Rates, new_session: Callable[[], str]
+        self, node: NodePort, metrics: Metrics, rates: RateLimiter, new_session: Callable[[], str]
     ) -> None:
         self.node: Final = node
         self.metrics: Final = metrics
@@ -129,7 +129,7 @@ class PendingRequest(Submission):
         """Start an attempt, first waiting for a partly applied log entry to finish."""
         try:
             is_done = self._run_attempt()
-        except HalfApplied:
+        except HalfAppliedError:
             self._waiting = asyncio.create_task(self._begin_after_apply())
         except Exception as error:  # noqa: BLE001 - every error must reach the client
             self._on_error(error)
@@ -140,7 +140,7 @@ class PendingRequest(Submission):
     def resume_from_fast_path(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
         """Take over a request whose first attempt failed on the fast path."""
         self.operation, self._started_at = call.operation, call.started_at
-        self.answer(outcome)
+        self.respond(outcome)
 
     def abandon(self) -> None:
         """Abandon the request, so that a lock granted to it is released again."""
@@ -151,7 +151,7 @@ class PendingRequest(Submission):
             self._record_latency("cancelled")
             self._context.node.abandon(self)
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         """Handle the outcome of an attempt by replying, failing or retrying."""
         self.is_answered = True
         self._context.batcher.returning.count += 1
@@ -214,7 +214,7 @@ class PendingRequest(Submission):
     def _check_rate_limits(self, operation: Acquire) -> None:
         context = self._context
         try:
-            ask_rates(context.rates, context.node.machine, operation)
+            enforce_rate_limits(context.rates, context.node.machine, operation)
         except Problem as problem:
             self._record_latency(problem.code)
             raise CommandError(f"ERR {problem.detail}") from None
@@ -227,7 +227,7 @@ class PendingRequest(Submission):
             metrics.observe_acquire(str(outcome), seconds)
 
     async def _begin_after_apply(self) -> None:
-        await self._context.node.whole()
+        await self._context.node.readable_table()
         self._waiting = None
         self.begin()
 

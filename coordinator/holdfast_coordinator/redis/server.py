@@ -8,7 +8,11 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
-from holdfast_coordinator.http.server.connections import Guest, Listener, peer_of
+from holdfast_coordinator.http.server.connections import (
+    AcceptedConnection,
+    ConnectionListener,
+    normalize_peer_address,
+)
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.handshake import ClientHandshake
 from holdfast_coordinator.redis.lease_renewal import run_renewal_loop
@@ -20,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.table import Limits
-    from holdfast_coordinator.access import Access
+    from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.http import HttpServer
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.server_certificates import ServerCertificate
@@ -33,7 +37,7 @@ SESSION_ID_BATCH_SIZE: Final = 64
 """Session ids generated per `os.urandom` call; one system call per id would take a third of a request's time."""
 
 
-class RedisFailure(Exception):
+class RedisListenError(Exception):
     """The node cannot listen on its Redis address."""
 
 
@@ -41,7 +45,7 @@ class RedisServer:
     """The server for the Redis clients of one node; call `close` before the node stops."""
 
     def __init__(
-        self, context: RequestContext, access: Access | None, nodes: int, ttl_ms_max: int
+        self, context: RequestContext, access: IdentityRegistry | None, nodes: int, ttl_ms_max: int
     ) -> None:
         self._context = context
         self._access = access
@@ -50,14 +54,16 @@ class RedisServer:
         self._client_ids = itertools.count(1)
         self._streams: set[RedisStream] = set()
         self._renewal_task = asyncio.create_task(run_renewal_loop(context.node, ttl_ms_max))
-        self._listener: Listener | None = None
+        self._listener: ConnectionListener | None = None
         self.port = 0
 
     async def open(
         self, http: HttpServer, host: str, port: int, certificate: ServerCertificate | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
-        self._listener = Listener(http.doors, self._create_stream, certificate)
+        self._listener = ConnectionListener(
+            http.connection_limiter, self._create_stream, certificate
+        )
         await self._listener.open(host, port, BACKLOG)
         self.port = self._listener.port
 
@@ -71,14 +77,14 @@ class RedisServer:
         self._renewal_task.cancel()
         await asyncio.gather(self._renewal_task, return_exceptions=True)
 
-    def _create_stream(self) -> Guest:
+    def _create_stream(self) -> AcceptedConnection:
         return RedisStream(self._create_dispatcher, self._context.batcher)
 
     def _create_dispatcher(self, stream: RedisStream) -> CommandDispatcher:
         self._streams.add(stream)
         stream.disconnected.add_done_callback(lambda _: self._streams.discard(stream))
         certificate = stream.transport.get_extra_info("peercert")
-        peer = peer_of(stream.transport.get_extra_info("peername"))
+        peer = normalize_peer_address(stream.transport.get_extra_info("peername"))
         number = next(self._client_ids)
         return CommandDispatcher(
             self._context,
@@ -97,7 +103,7 @@ async def start_redis(
     port: int,
     *,
     machine_limits: Limits,
-    access: Access | None = None,
+    access: IdentityRegistry | None = None,
     certificate: ServerCertificate | None = None,
     nodes: int = 1,
 ) -> RedisServer:
@@ -112,7 +118,9 @@ async def start_redis(
     except OSError as error:
         await server.close()
         reason = error.strerror or str(error)
-        raise RedisFailure(f"cannot listen for Redis clients on {host}:{port}: {reason}") from error
+        raise RedisListenError(
+            f"cannot listen for Redis clients on {host}:{port}: {reason}"
+        ) from error
     return server
 
 

@@ -84,9 +84,9 @@ class ReleaseNotifier:
         now = asyncio.get_running_loop().time()
         cutoff = now - WAKE_GRACE_SECONDS
         self._woken_at = {key: at for key, at in self._woken_at.items() if at > cutoff}
-        state = (await self._node.whole()).state
+        state = (await self._node.readable_table()).state
         for key, queue in self._waiters.items():
-            is_free = key not in state.standing and key not in state.queues
+            is_free = key not in state.occupants and key not in state.queues
             if queue and is_free and key not in self._woken_at:
                 queue.popleft().set_result(None)
                 self._woken_at[key] = now

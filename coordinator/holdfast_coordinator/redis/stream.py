@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.protocol.wrong_port import refusal
-from holdfast_coordinator.http.server.connections import Guest
+from holdfast.protocol.wrong_port import wrong_port_response
+from holdfast_coordinator.http.server.connections import AcceptedConnection
 from holdfast_coordinator.redis.fast_path import FAST_PATH_BYTES_MAX, FAST_PATH_PREFIXES
 from holdfast_coordinator.redis.protocol import (
     ErrorReply,
@@ -46,7 +46,7 @@ RESPONSE_SECONDS_MAX: Final = 30.0
 """Timeout for a client to read its responses once the write buffer is full."""
 
 
-class RedisStream(asyncio.Protocol, Guest):
+class RedisStream(asyncio.Protocol, AcceptedConnection):
     """The asyncio protocol of one Redis connection.
 
     `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.
@@ -198,7 +198,7 @@ class RedisStream(asyncio.Protocol, Guest):
             self.send(ErrorReply(f"ERR {detail}"))
             return True
         except UnexpectedHttpRequest:
-            self.transport.write(refusal("clients of Redis"))
+            self.transport.write(wrong_port_response("clients of Redis"))
             self._dispatcher.has_quit = True
             return False
         except ProtocolError as error:
@@ -242,7 +242,7 @@ class RedisStream(asyncio.Protocol, Guest):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Create the connection's dispatcher and start the authentication timeout."""
-        self.was_made = True
+        self.was_established = True
         self.transport = cast("Any", transport)
         self._dispatcher = self._create_dispatcher(self)
         self._update_read_timeout(is_waiting=False)
@@ -276,4 +276,4 @@ class RedisStream(asyncio.Protocol, Guest):
             if timer is not None:
                 timer.cancel()
         self.disconnected.set_result(None)
-        self.left()
+        self.release_slot()

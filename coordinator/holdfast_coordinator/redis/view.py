@@ -27,7 +27,7 @@ from holdfast.protocol import fields
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import Acquire, CloseSession, ReplaceHold, SetLease
 from holdfast.table.records import Closure, Hold
-from holdfast.table.table import holds_on, remaining_of
+from holdfast.table.table import holds_on, remaining_lease_ms
 from holdfast.table.validation import FORBIDDEN_CHARACTERS
 from holdfast.table.values import Value
 from holdfast_coordinator.access import Right
@@ -54,11 +54,11 @@ class CommandError(Exception):
 
 
 class Caller(Value, frozen=True):
-    """A Redis client's identity and owner name; `may_all` is true if it may acquire every key."""
+    """A Redis client's identity and owner name; `can_access_all_keys` is true if it may acquire every key."""
 
     identity: Identity
     owner: str
-    may_all: bool = False
+    can_access_all_keys: bool = False
 
 
 class KeyState(Value, frozen=True):
@@ -104,7 +104,9 @@ class KeyspaceView:
         if key is None:
             caller = self._caller
             key = (
-                _decode_key(name) if caller.may_all else require_readable_key(caller.identity, name)
+                _decode_key(name)
+                if caller.can_access_all_keys
+                else require_readable_key(caller.identity, name)
             )
             self._visible[name] = key
         return self._current[key] if key in self._current else self._load_key(key)
@@ -121,7 +123,7 @@ class KeyspaceView:
         lock = self._current[key]
         if lock is None:
             try:
-                fields.new_key("key", key)
+                fields.validate_new_key("key", key)
             except Problem as problem:
                 raise CommandError(f"ERR {problem.detail}") from None
         encode_lock_value(text, "")  # rejects a value that is too long to store
@@ -215,7 +217,7 @@ class KeyspaceView:
         """Load a key and return its decoded name, or raise `CommandError` if the caller may not modify it."""
         key = self._visible.get(name) or _decode_key(name)
         caller = self._caller
-        if not (caller.may_all or caller.identity.may(Right.ACQUIRE, key)):
+        if not (caller.can_access_all_keys or caller.identity.can_access(Right.ACQUIRE, key)):
             raise _permission_error()
         if key not in self._current:
             self._load_key(key)
@@ -232,10 +234,10 @@ class KeyspaceView:
 
     def _read_from_table(self, key: str) -> KeyState | None:
         state = self._state
-        record = state.standing.get(key)
+        record = state.occupants.get(key)
         if type(record) is Hold:
             session = state.sessions[record.session]
-            remaining_ms = remaining_of(state, session)
+            remaining_ms = remaining_lease_ms(state, session)
             if not record.session.startswith(SESSION_PREFIX):
                 return KeyState(FOREIGN_LOCK_VALUE, remaining_ms, record.token)
             is_persistent = session.ttl_ms >= state.limits.ttl_ms_max
@@ -247,7 +249,9 @@ class KeyspaceView:
             left_ms = None if deadline_ms is None else max(0, deadline_ms - state.cluster_time_ms)
             return KeyState(FOREIGN_LOCK_VALUE, left_ms)
         if record is not None:
-            shared = [remaining_of(state, state.sessions[h.session]) for h in holds_on(state, key)]
+            shared = [
+                remaining_lease_ms(state, state.sessions[h.session]) for h in holds_on(state, key)
+            ]
             return KeyState(FOREIGN_LOCK_VALUE, max(shared))
         # A free key with a queue is reserved for a waiter that needs several keys.
         return KeyState(FOREIGN_LOCK_VALUE, 0) if key in state.queues else None
@@ -256,14 +260,14 @@ class KeyspaceView:
 def require_readable_key(identity: Identity, name: bytes) -> str:
     """Decode a key name, or raise `CommandError` if `identity` may not read that key."""
     key = _decode_key(name)
-    if not (identity.may(Right.READ, key) or identity.may(Right.ACQUIRE, key)):
+    if not (identity.can_access(Right.READ, key) or identity.can_access(Right.ACQUIRE, key)):
         raise _permission_error()
     return key
 
 
 def _decode_key(name: bytes) -> str:
     try:
-        return fields.key("key", name.decode())
+        return fields.validate_key("key", name.decode())
     except UnicodeDecodeError:
         raise CommandError("ERR the name of a lock has to be UTF-8") from None
     except Problem as problem:

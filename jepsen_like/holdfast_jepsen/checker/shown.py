@@ -11,7 +11,7 @@ from statistics import median_low
 from typing import TYPE_CHECKING
 
 from holdfast.table.top import TopKeys, TopSessions
-from holdfast.table.views import explanation
+from holdfast.table.views import explain_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -70,8 +70,8 @@ def _differs(
 
 def wrong_explanation(state: State, key: str) -> Iterator[str]:
     """Who stands in whose way on a key, and how long grants took."""
-    told = explanation(state, key, None)
-    records = list(state.event_log.of_key(key, told.since - 1))
+    told = explain_key(state, key, None)
+    records = list(state.event_log.events_of_key(key, told.since - 1))
     for what, shown, times in (
         (
             "waited",

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
-    from holdfast.connection.http import Transport
+    from holdfast.connection.transport import Transport
     from holdfast_jepsen.sim.rng import Rng
     from holdfast_jepsen.workloads.ledger import Shop
     from holdfast_jepsen.workloads.parameters import Mix

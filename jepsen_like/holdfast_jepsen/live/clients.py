@@ -9,7 +9,7 @@ import sys
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import TYPE_CHECKING
 
-from holdfast.exits import EXIT_STATUS
+from holdfast.exits import SIGTERM_EXIT_STATUS
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live.client import read_histories
 from holdfast_jepsen.live.clock import draw_rate
@@ -46,7 +46,7 @@ class Clients:
         backend: str = "",
     ) -> None:
         self._backend = backend
-        self._injected_exits = (EXIT_STATUS, -SIGKILL) if backend else ()
+        self._injected_exits = (SIGTERM_EXIT_STATUS, -SIGKILL) if backend else ()
         """Exit statuses of payment workers that sent themselves a signal."""
         self._replacing = asyncio.Lock()
         self.directory = directory

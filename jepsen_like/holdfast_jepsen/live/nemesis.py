@@ -243,7 +243,7 @@ class Nemesis(ClientNemesis):
         for name in names:
             if not self._cluster.is_running(name):
                 self._full.discard(name)
-                await self._cluster.start_unready(name)
+                await self._cluster.start_without_waiting(name)
 
     async def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:
         """Every node in turn is asked to end, and is started again; the next one once that one is ready."""

@@ -45,11 +45,11 @@ LEFT_OUT: Final = {
 SOCKETS_AND_FILES: Final = frozenset(
     f"{RAFT}/{name}.py"
     for name in (
-        "tls",
-        "disk",
-        "rejections",
-        "journal_reader",
-        "offline",
+        "transport/tls",
+        "storage/disk",
+        "transport/rejections",
+        "storage/journal_reader",
+        "storage/verification",
     )
 )
 """What calls the operating system, or runs while no node does. The simulator has others in its place; `live` runs it."""
@@ -73,7 +73,7 @@ DANGER: Final = {
 def sources() -> dict[str, str]:
     """Path from the root -> text, of every file of the core."""
     paths = {
-        str(each.relative_to(ROOT)) for folder in FOLDERS for each in (ROOT / folder).glob("*.py")
+        str(each.relative_to(ROOT)) for folder in FOLDERS for each in (ROOT / folder).rglob("*.py")
     }
     chosen = sorted((paths | set(FILES)) - set(LEFT_OUT))
     return {path: (ROOT / path).read_text(encoding="utf-8") for path in chosen}

@@ -125,7 +125,7 @@ def _hide_forks() -> None:
 
     pid = os.getpid()
     os.getpid = lambda: pid
-    forks._all = _Nobody()  # type: ignore[misc]
+    forks._registered = _Nobody()  # type: ignore[misc]
 
 
 class _Nobody(weakref.WeakSet[Any]):

@@ -22,7 +22,6 @@ from holdfast.table import (
     ForceReleased,
     ForceReleaseWithin,
     Malformed,
-    Note,
     OpenSession,
     Operation,
     Origin,
@@ -40,6 +39,7 @@ from holdfast.table import (
     ResolveDone,
     SessionOpened,
     SetLease,
+    StoredCheckpoint,
     Withdraw,
     Withdrawn,
 )
@@ -300,7 +300,7 @@ class Model(Table):
         last = self.notes.get(request.keys[0])
         if last and last.token == op.token and op.number and op.number <= last.number:
             return Checkpointed(op.token)
-        note = Note(op.token, op.value, op.number or 0)
+        note = StoredCheckpoint(op.token, op.value, op.number or 0)
         after = {**self.notes, **dict.fromkeys(request.work_keys, note)}
         victims = [key for key in self.evictable if key not in request.work_keys]
         while (limit := self.exceeded_by(after)) is not None:
@@ -313,7 +313,7 @@ class Model(Table):
         self.evictable = [k for k in self.evictable if k in after and k not in request.work_keys]
         return Checkpointed(op.token)
 
-    def exceeded_by(self, notes: dict[str, Note]) -> str | None:
+    def exceeded_by(self, notes: dict[str, StoredCheckpoint]) -> str | None:
         """Return the name of the limit that these checkpoints exceed, or None."""
         if len(notes) > self.limits.checkpoints_max:
             return "checkpoints_max"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from holdfast.table import PLAIN, Note, Origin, Previous, Refused, Terms
+from holdfast.table import DEFAULT_TERMS, Origin, Previous, Refused, StoredCheckpoint, Terms
 
 
 @dataclass(eq=False)
@@ -28,7 +28,7 @@ class ModelRequest:
     body: Any
     keys: tuple[str, ...]
     status: str
-    terms: Terms = PLAIN
+    terms: Terms = DEFAULT_TERMS
     owner: str | None = None
     context: str | None = None
     origin: Origin | None = None
@@ -42,7 +42,7 @@ class ModelRequest:
     refused: Refused | None = None
     previous: tuple[Previous | None, ...] = ()
     horizon: int = 0
-    notes: tuple[Note | None, ...] = ()
+    notes: tuple[StoredCheckpoint | None, ...] = ()
     forgotten: bool = False
     doubt: ModelClosure | None = None
     """The closure that this attempt has taken over."""

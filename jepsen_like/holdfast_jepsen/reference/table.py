@@ -11,12 +11,12 @@ from holdfast.table import (
     Granted,
     Holder,
     Limits,
-    Note,
     Origin,
     Outcome,
     Previous,
     Record,
     Refused,
+    StoredCheckpoint,
     Terms,
 )
 from holdfast_jepsen.reference import attempts
@@ -37,7 +37,7 @@ class Table:
     gone: dict[str, str] = field(default_factory=dict)
     requests: list[ModelRequest] = field(default_factory=list)
     closures: list[ModelClosure] = field(default_factory=list)
-    notes: dict[str, Note] = field(default_factory=dict)
+    notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
     last: dict[str, Previous] = field(default_factory=dict)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from holdfast_jepsen.reference.records import ModelRequest
 
 if TYPE_CHECKING:
-    from holdfast.table import Blocked
+    from holdfast.table import DeadlockEdge
     from holdfast_jepsen.reference.table import Table
 
 
@@ -62,7 +62,7 @@ def closes_a_circle(table: Table, asked: ModelRequest) -> bool:
     return False
 
 
-def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[Blocked, ...]) -> bool:
+def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[DeadlockEdge, ...]) -> bool:
     """Whether this answer tells a true story: each step is a wait that there is, leads to the next, and the last one back. A
     hold may be named by whoever stands behind the one that waits for it in the queue of the same key."""
     through = [

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
-from holdfast_coordinator.node.forwarding import Forwarding
+from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
-from holdfast_coordinator.raft.core.apply import Applier
+from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack
@@ -116,7 +116,7 @@ PLUGIN = "holdfast_jepsen.scoreboard.under_mutant"
 
 _on_ack, _on_vote_request = Replication.on_ack, Election.on_vote_request
 _add = Journal.add
-_apply_committed = Applier.apply_committed
+_apply_committed = EntryApplier.apply_committed
 
 
 def _any_term(self: Replication, peer: str, ack: Ack) -> None:
@@ -136,7 +136,7 @@ def _no_exemption(self: Election, peer: str, request: VoteRequest) -> None:
     _on_vote_request(self, peer, replace(request, is_transfer=False))
 
 
-def _applies_again(self: Applier) -> None:
+def _applies_again(self: EntryApplier) -> None:
     """As the library: an entry counts as applied only after its apply."""
     try:
         _apply_committed(self)
@@ -145,7 +145,7 @@ def _applies_again(self: Applier) -> None:
         raise
 
 
-def _goes_on(self: Applier) -> None:
+def _goes_on(self: EntryApplier) -> None:
     with contextlib.suppress(Exception):  # that is the mutant
         _apply_committed(self)
 
@@ -166,7 +166,7 @@ def _ignores_damage(journal: Any, store: SnapshotStore) -> Any:
     for index in store.indices():
         with contextlib.suppress(Exception):
             header, payload = store.load(index)
-            return recovery.Restored(header.info, payload)
+            return recovery.RestoredSnapshot(header.info, payload)
     return None
 
 
@@ -231,7 +231,7 @@ def _first_only(log: Any, index: int, commit_index: int) -> int:
     return index
 
 
-DEVIATIONS, ELECTIONS = "tests/raft/test_deviations.py", "tests/raft/test_elections.py"
+DEVIATIONS, ELECTIONS = "tests/raft/core/test_deviations.py", "tests/raft/core/test_elections.py"
 JOURNAL, SNAPSHOTS = "tests/raft/storage", "tests/raft/snapshot"
 ACCEPTS = (messages, "check_command", lambda command, entry_bytes_max: None)
 
@@ -240,7 +240,7 @@ BY_TEST = (
            f"{DEVIATIONS}::TestD3AcknowledgementsWithoutATerm::test_ours_drops_it", (Replication, "on_ack", _any_term)),
     ByTest("older-connection", "D4", "what a superseded connection delivers cuts the log",
            f"{DEVIATIONS}::TestD4SupersededSocketsDeliver::test_ours_would_not_be_harmed_even_then",
-           (shield, "normalise", lambda append, log, commit_index: shield.Fresh(
+           (shield, "compare_append_with_log", lambda append, log, commit_index: shield.NewEntries(
                append.prev_index, append.prev_term, [], append.prev_index + len(append.entries)))),
     ByTest("commit-beyond-log", "D7", "a commit index may lie behind the end of the log",
            f"{JOURNAL}/test_stock.py::test_d7_ours_ends_the_commit_index_with_the_log",
@@ -258,28 +258,28 @@ BY_TEST = (
            f"{SNAPSHOTS}/test_transfer.py::test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged",
            (SnapshotWriter, "finish", _unverified)),
     ByTest("applies-again", "D12", "an entry whose apply raised is applied again",
-           f"{DEVIATIONS}::TestD12CallbackThatRaises::test_ours_never_does", (Applier, "apply_committed", _applies_again),
+           f"{DEVIATIONS}::TestD12CallbackThatRaises::test_ours_never_does", (EntryApplier, "apply_committed", _applies_again),
            errors=("RuntimeError",)),  # what its entry raises, a second time
     ByTest("poison", "D13", "an apply that raised is passed over",
-           f"{DEVIATIONS}::TestD13PoisonPill::test_ours_stops_at_the_first", (Applier, "apply_committed", _goes_on)),
+           f"{DEVIATIONS}::TestD13PoisonPill::test_ours_stops_at_the_first", (EntryApplier, "apply_committed", _goes_on)),
     ByTest("versions", "D14", "entries of the library's own types are taken",
-           "tests/raft/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
+           "tests/raft/core/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
            "test_ours_has_neither_versions_nor_numbers", ACCEPTS),
     ByTest("damaged-snapshot", "D16", "a damaged snapshot is passed over, and the state is empty",
            f"{SNAPSHOTS}/test_recovery.py::test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start",
            (recovery, "recover", _ignores_damage)),
     ByTest("no-stickiness", "D19", "whoever comes back deposes the leader",
-           "tests/raft/test_cluster_in_memory.py::TestD19Elections::test_a_node_that_was_cut_off_does_not_depose_the_leader",
+           "tests/raft/core/test_cluster_in_memory.py::TestD19Elections::test_a_node_that_was_cut_off_does_not_depose_the_leader",
            (Election, "pre_vote_if_due", lambda self: None),
            ((Election, "has_leader_lease", lambda self, candidate: False),)),
     ByTest("old-news", "D20", "any answer is taken for news of now",
-           "tests/raft/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
+           "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
     ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
            "tests/node/test_node.py::test_a_lost_message_is_sent_again_and_acts_once",
-           (Forwarding, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # nobody has an answer yet
+           (OperationForwarder, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # nobody has an answer yet
     ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
-           (shield, "_first_of_its_term", _first_only)),
+           (shield, "_first_index_of_term", _first_only)),
     ByTest("forks", "D23", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
            f"{SNAPSHOTS}/test_compactor.py::test_d23_the_process_ends_with_its_parent"),
     ByTest("sync-again", "D24", "after an error of the disk the journal goes on",
@@ -298,11 +298,11 @@ BY_TEST = (
     ByTest("members-in-the-log", "D28", "the log may change the members",
            f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
     ByTest("change-never-undone", "members", "members whose entry was cut away still count",
-           "tests/raft/test_membership.py::test_a_change_is_undone_with_its_entry",
-           (Membership, "cut", lambda self, last_index: None)),
+           "tests/raft/membership/test_membership.py::test_a_change_is_undone_with_its_entry",
+           (Membership, "on_log_truncated", lambda self, last_index: None)),
     ByTest("removal-told-too-soon", "members", "a node gets the entry that removes it before that is committed",
-           "tests/raft/test_membership.py::test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed",
-           (Replica, "is_withheld", lambda self, peer, index: False)),
+           "tests/raft/membership/test_membership.py::test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed",
+           (Replica, "is_entry_withheld", lambda self, peer, index: False)),
     ByTest("lock-manager", "D29", "impossible here: it is not imported",
            "tests/raft/test_engine_page.py::test_d29_the_librarys_lock_manager_is_not_used"),
     ByTest("lists", "D31", "entries come back as lists",

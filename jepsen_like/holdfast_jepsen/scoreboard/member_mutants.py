@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_coordinator.raft.membership.configuration import Configuration, Electorate
+from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_jepsen.faults.plan import CHANGES
@@ -36,8 +36,8 @@ class Rule:
         return (*CHANGES, *CHANGES, *self.beside)
 
 
-_why_not_now = Membership._why_not_now
-_use = Membership._use
+_why_not_now = Membership._find_change_blocker
+_use = Membership._activate_configuration
 
 
 def _without(reason: str) -> Callable[[Membership], str | None]:
@@ -56,29 +56,32 @@ def _votes_at_once(configuration: Configuration, member: Member) -> tuple[Member
 def _counts_when_committed(membership: Membership) -> None:
     _use(membership)
     replica, committed = membership._replica, membership._history[0]
-    replica.electorate = Electorate(replica.config.node, committed.voters)
-    voters = {replica.peers[name] for name in replica.electorate.others}
+    replica.voter_set = VoterSet(replica.config.node, committed.voters)
+    voters = {replica.peers[name] for name in replica.voter_set.others}
     replica.raft.reconfigure(voters, set(replica.peers.values()) - voters)
 
 
 def _has_caught_up(membership: Membership) -> None:
     learner = membership._history[-1].learner
     leads = membership._replica.raft.is_leader
-    if learner is not None and leads and membership._why_not_now() is None:
-        membership._append(membership._written().with_vote(learner.name))
+    if learner is not None and leads and membership._find_change_blocker() is None:
+        membership._append_members_entry(
+            membership._configuration_for_next_entry().with_promoted_learner(learner.name)
+        )
 
 
 RULES: Final = (
     Rule("two-changes-at-once", "a leader changes the members while the last change is not committed",
-         Membership, "_why_not_now", _without("another membership change is in progress")),
+         Membership, "_find_change_blocker", _without("another membership change is in progress")),
     Rule("changes-too-soon", "a leader changes the members before an entry of its term is committed",
-         Membership, "_why_not_now", _without("the new leader has not committed an entry yet")),
+         Membership, "_find_change_blocker", _without("the new leader has not committed an entry yet")),
     Rule("newcomer-votes", "who joins votes from the first entry on", Configuration, "with_learner", _votes_at_once),
-    Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "advance", _has_caught_up),
+    Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "promote_learner_if_ready",
+         _has_caught_up),
     Rule("counts-when-committed", "majorities are those of the last members that are committed",
-         Membership, "_use", _counts_when_committed),
+         Membership, "_activate_configuration", _counts_when_committed),
     Rule("removes-anybody", "a leader removes whom the others need, and itself",
          Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
     Rule("members-not-in-snapshots", "a snapshot forgets who belongs",
-         compactor, "wrap", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
+         compactor, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
 )  # fmt: skip

@@ -19,12 +19,12 @@ from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.table import holder_rules, origins, rules, table
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
-from holdfast.table.records import Closure, Phase
-from holdfast_coordinator.node.peer_levels import PeerLevels
+from holdfast.table.records import Closure, SharedPhase
+from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.membership.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
@@ -73,28 +73,28 @@ def _client(client_class: type[SimClient], **more: Any) -> Callable[[], Variant]
 
 # The engine.
 
-_normalise = shield.normalise
+_normalise = shield.compare_append_with_log
 
 
 def _truncating(append: Any, log: Any, commit_index: int) -> Any:
     plan = _normalise(append, log, commit_index)
-    if isinstance(plan, shield.Gap) or append.prev_index < log[0][1] or not append.entries:
+    if isinstance(plan, shield.LogMismatch) or append.prev_index < log[0][1] or not append.entries:
         return plan
     entries = [
         (command, append.prev_index + 1 + place, term)
         for place, (term, command) in enumerate(append.entries)
     ]
-    return shield.Fresh(append.prev_index, append.prev_term, entries, plan.verified)
+    return shield.NewEntries(append.prev_index, append.prev_term, entries, plan.verified)
 
 
 class AnswersBeforeSync(Kernel):
     """Promises leave, and then the journal is synced."""
 
-    def release(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
+    def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
         waiting, self._replica.outbox = self._replica.outbox, []
         for peer, message in waiting:
             deliver(peer, [message])
-        super().release(deliver)
+        super().sync_and_send(deliver)
 
 
 _open_journal = Journal._open
@@ -117,14 +117,14 @@ def _clearing(journal: Any, store: Any) -> Any:
     """As the library: a journal that was not cut to its snapshot yet is not believed."""
     restored = _recover(journal, store)
     if restored is not None and journal[0][1] != restored.info.index:
-        recovery.reset(journal, restored.info)
+        recovery.reset_log_to_snapshot(journal, restored.info)
     return restored
 
 
 _recover = recovery.recover
 
 
-_election_timeout = Election.timeout
+_election_timeout = Election.random_timeout
 
 
 def _elects_nobody_later(election: Election) -> float:
@@ -141,18 +141,18 @@ def _trusting() -> Iterator[None]:
     """Whoever comes under a name is taken for it."""
     with contextlib.ExitStack() as stack:
         for name, value in (
-            ("judge", lambda *_: Verdict()),
+            ("check_peer", lambda *_: HandshakeVerdict()),
             ("may_vote", lambda *_: True),
-            ("counts", lambda *_: True),
+            ("can_count_ack", lambda *_: True),
         ):
-            stack.enter_context(_patched(PeerBook, name, value))
+            stack.enter_context(_patched(PeerRegistry, name, value))
         yield
 
 
 # The machine.
 
 
-_link_waiter = table.link_waiter
+_link_waiter = table.index_waiter
 
 
 def _jumps_the_queue(state: Any, session: Any, waiter: Any) -> None:
@@ -186,7 +186,7 @@ def _last_of_each(state: Any, keys: Any, heads: list[int]) -> None:
 def _is_last_of_each(state: Any, waiter: Any) -> bool:
     return all(
         next(reversed(state.queues[key])) == waiter.number
-        and (key not in state.standing or _is_joinable(state.standing[key], waiter.terms))
+        and (key not in state.occupants or _is_joinable(state.occupants[key], waiter.terms))
         for key in waiter.keys
     )
 
@@ -209,9 +209,9 @@ def _as_new(state: Any, origin: Any, operation: Any, session: Any, request: Any,
         out.append((origin, refusal))
 
 
-_repeat: Callable[..., Any] = getattr(rules, "repeat")  # noqa: B009 - as `_patched` does
-_decide: Callable[..., Any] = getattr(rules, "_decide")  # noqa: B009 - as `_patched` does
-_is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "is_open")  # noqa: B009 - as `_patched` does
+_repeat: Callable[..., Any] = getattr(rules, "replay_outcome")  # noqa: B009 - as `_patched` does
+_decide: Callable[..., Any] = getattr(rules, "_grant_or_enqueue")  # noqa: B009 - as `_patched` does
+_is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "are_keys_available")  # noqa: B009 - as `_patched` does
 
 
 _is_joinable = table.is_joinable
@@ -220,7 +220,7 @@ _is_joinable = table.is_joinable
 def _one_more(stands: Any, terms: Any) -> bool:
     limit = terms.limit
     return _is_joinable(stands, terms) or (
-        limit is not None and isinstance(stands, Phase) and len(stands.holds) == limit
+        limit is not None and isinstance(stands, SharedPhase) and len(stands.holds) == limit
     )
 
 
@@ -266,7 +266,7 @@ class DeadlineFromReceipt(SimClient):
 def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
     """A renewal that was sent is taken for one that was made."""
     _renewal_failed(keeper, told)
-    keeper.lease.seen(keeper._clock.now(), keeper.lease.ttl)
+    keeper.lease.extend_deadline(keeper._clock.now(), keeper.lease.ttl)
 
 
 _renewal_failed = LeaseKeeper._renewal_failed
@@ -300,7 +300,7 @@ STALLS = ("pause-client", "slow-client", "cut-client", "crash-client")
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant("truncation", "D2", "an append cuts away what stands behind it",
-           _patch(shield, "normalise", _truncating, kinds=REORDERING)),
+           _patch(shield, "compare_append_with_log", _truncating, kinds=REORDERING)),
     Mutant("journal-cleared", "D1", "a journal that is longer than its snapshot is cleared at a start",
            lambda: Variant(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
                recovery, "recover", _clearing), kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key")),
@@ -314,42 +314,42 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("trusts-the-cache", "D5", "a start takes for written what a sync that failed left in the page cache",
            _patch(Journal, "_replay_segment", _trusting_the_cache, kinds=("sync-error", *POWER))),
     Mutant("damage-unnoticed", "frames", "the code of a frame is not compared",
-           _patch(frames, "open_frame", lambda key, sequence, frame: frame[frames.CODE_BYTES:], kinds=("corrupt", "kill"))),
+           _patch(frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:], kinds=("corrupt", "kill"))),
     Mutant("votes-forgotten", "D6", "a restart forgets for whom it voted",
            _patch(Journal, "_open", _forgetting_votes, size=5, kinds=ELECTIONS)),
     Mutant("votes-counted", "D17", "votes are counted, not voters",
-           lambda: Variant(size=5, kinds=ELECTIONS, around=lambda: _patched(shield.Voters, "add", _count_votes))),
+           lambda: Variant(size=5, kinds=ELECTIONS, around=lambda: _patched(shield.VoteTally, "add", _count_votes))),
     Mutant("grants-twice", "G1", "a held key is sometimes taken away",
-           _patch(rules, "is_open", _takes_away)),
+           _patch(rules, "are_keys_available", _takes_away)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
            _patch(table, "is_joinable", _one_more, workload="semaphore")),
     Mutant("newest-fence", "G2", "a reader's fence is its own token",
            _patch(table, "fence_of", _newest_fence, workload="readers")),
     Mutant("half-granted", "G11", "of several keys only the first is looked at",
-           _patch(rules, "is_open", _looks_at_one_key, workload="several-keys")),
+           _patch(rules, "are_keys_available", _looks_at_one_key, workload="several-keys")),
     Mutant("done-too-short", "done", "a result is forgotten 0.9 s early",
            _patch(holder_rules, "Closure", _short_closure, workload="done")),
     Mutant("forgetful-trail", "watch", "some of what happens is told to nobody",
            _patch(EventLog, "append", _forgetful)),
     Mutant("queue-jumped", "G5", "a new waiter stands before all others",
-           _patch(table, "link_waiter", _jumps_the_queue, workload="queue")),
+           _patch(table, "index_waiter", _jumps_the_queue, workload="queue")),
     Mutant("latest-first", "G5", "who came last is granted first",
            lambda: Variant(around=_serves_the_latest, workload="queue")),
     Mutant("level-too-soon", "upgrade", "the format level rises though a node of an older version lives",
-           _patch(PeerLevels, "common", lambda self, connected: self.own.highest, kinds=("upgrade", "kill"))),
+           _patch(FormatLevelTracker, "highest_common_level", lambda self, connected: self.own.highest, kinds=("upgrade", "kill"))),
     Mutant("nobody-stands", "G8", "after three terms nobody stands for election",
-           _patch(Election, "timeout", _elects_nobody_later, kinds=("kill-leader", "isolate-leader"))),
+           _patch(Election, "random_timeout", _elects_nobody_later, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client takes an answer that did not come for a refusal",
            _patch(library_requests, "_give_up", _never_acted,
                   kinds=("isolate-leader", "cut-client", "slow-client", "kill-leader"))),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a repeat of what was granted is taken for a new request",
-           _patch(rules, "repeat", _as_new)),
+           _patch(rules, "replay_outcome", _as_new)),
     Mutant("repeats-origins", "G6", "what a node sends twice is done twice",
-           _patch(origins.OriginBook, "admit", lambda book, origin: True,
+           _patch(origins.OriginDeduplicator, "admit", lambda book, origin: True,
                   kinds=DEPOSED, workload="implicit")),
     Mutant("boots-again", "D15", "a node on a replaced disk counts its boots from 1 again",
-           _patch(PeerBook, "boot", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
+           _patch(PeerRegistry, "boot", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the answer",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
@@ -360,7 +360,7 @@ MUTANTS: tuple[Mutant, ...] = (
 )  # fmt: skip
 
 
-def _count_votes(voters: shield.Voters, term: int, name: str) -> bool:
+def _count_votes(voters: shield.VoteTally, term: int, name: str) -> bool:
     if term != voters._term:
         voters._term, voters._names = term, set()
     voters._names.add(name)

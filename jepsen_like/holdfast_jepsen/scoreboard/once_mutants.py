@@ -20,11 +20,11 @@ class Change(NamedTuple):
     value: Any
 
 
-_close_after = rules.close_after
+_close_after = rules.close_keys_after_hold
 
 
 def _forget_doubt_after(ending: str) -> Any:
-    """Return a `close_after` that treats this end or release outcome as one without effect."""
+    """Return a `close_keys_after_hold` that treats this end or release outcome as one without effect."""
 
     def close_after(
         state: Any, hold: Any, ended: Any, changed: Any, out: Any, outcome: Any = None
@@ -38,11 +38,11 @@ def _forget_doubt_after(ending: str) -> Any:
 
 CHANGES: Final = (
     Change("failure-drops-doubt", "an attempt that raises leaves its key free",
-           rules, "close_after", _forget_doubt_after("failed")),
+           rules, "close_keys_after_hold", _forget_doubt_after("failed")),
     Change("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
-           rules, "close_after", _forget_doubt_after("expired")),
+           rules, "close_keys_after_hold", _forget_doubt_after("expired")),
     Change("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
-           rules, "close_after", _forget_doubt_after("unused")),
+           rules, "close_keys_after_hold", _forget_doubt_after("unused")),
     Change("recover-skipped", "the body runs again without a call of recover",
            OnceFunction, "_call_recover", lambda *_: NOT_DONE),
     Change("digest-ignored", "all arguments have the same digest",

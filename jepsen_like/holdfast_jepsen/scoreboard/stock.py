@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-_DEVIATIONS, _ELECTIONS = "tests/raft/test_deviations.py", "tests/raft/test_stock_elections.py"
-_APPLICATION = "tests/raft/test_stock_application.py"
+_DEVIATIONS, _ELECTIONS = (
+    "tests/raft/core/test_deviations.py",
+    "tests/raft/core/test_stock_elections.py",
+)
+_APPLICATION = "tests/raft/core/test_stock_application.py"
 _JOURNAL, _SNAPSHOTS = "tests/raft/storage/test_stock.py", "tests/raft/snapshot/test_stock.py"
 
 STOCK: Final = {

@@ -15,8 +15,8 @@ import msgpack
 import msgspec
 
 from holdfast.connection import stream_frames
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent
 from holdfast.connection.http import response_from_http
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
@@ -78,13 +78,13 @@ class SimTransport:
         self._pace = pace
         self._hangs_up = hangs_up
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """One request to one node."""
         body = {
             name: value * self._pace if name in ASKED_MS else value
             for name, value in request_fields(request).items()
         }
-        entry = stream_frames.entry_of(type(request)(**body))
+        entry = stream_frames.encode_request(type(request)(**body))
         if entry is not None:
             entry[1] = NUMBER
         sent_at = self._clock.now()
@@ -94,7 +94,7 @@ class SimTransport:
             status, answer = msgspec.json.decode(told)
         else:
             [answered] = msgpack.unpackb(told)
-            decoded = stream_frames.answer_of(answered, request, sent_at, endpoint)
+            decoded = stream_frames.decode_response(answered, request, sent_at, endpoint)
             found = ToldInFrame(
                 self._translated(decoded.body), self.sent(sent_at), endpoint, decoded.code
             )
@@ -128,12 +128,12 @@ class SimTransport:
             timer.cancel()
         if told is _SILENCE:
             self._leave(call, is_frame=is_frame)
-            raise NoAnswer(f"{endpoint} did not answer within {seconds:.3g} s")
+            raise NoResponse(f"{endpoint} did not answer within {seconds:.3g} s")
         gateway.settled(actor.name, call)
         if told is NOBODY_LISTENS:
             raise NotSent(f"{endpoint} cannot be reached")
         if told is None:
-            raise NoAnswer(f"the connection to {endpoint} broke")
+            raise NoResponse(f"the connection to {endpoint} broke")
         answer: bytes = told
         return answer
 

@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Write
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.testing.memory_disk import Effect, Step
+    from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, Effect
     from holdfast_jepsen.sim.rng import Rng
 
 WRITES = ("write", "reserve", "create")
@@ -43,7 +43,7 @@ class DiskError:
         self._on_fire = on_fire
         self._has_fired = False
 
-    def before(self, step: Step) -> None:
+    def before(self, step: DiskOperation) -> None:
         """Ahead of a step on the disk. Raises OSError."""
         if step.call not in self._calls or (self._once and self._has_fired):
             return

@@ -16,7 +16,7 @@ from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.membership.peers import PeerBook
+from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.ports import Host
-    from holdfast_coordinator.raft.snapshot.compactor import Job
+    from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob
     from holdfast_jepsen.sim.server import Server
     from holdfast_jepsen.sim.world import Entry
 
@@ -54,8 +54,8 @@ def place_of(name: str) -> Member:
 class InlineCompactor(Compactor):
     """The compactor's work is done in this process, at once, some time after it was asked for."""
 
-    def _work(self, job: Job) -> SnapshotInfo:
-        return compactor.compact(self._directory.files, job, compaction.Replayer)
+    def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
+        return compactor.compact(self._directory.files, job, compaction.LockTableReplayer)
 
 
 class SimEngine:
@@ -72,7 +72,7 @@ class SimEngine:
         self.journal: WatchedJournal | None = None
         self.store: SnapshotStore | None = None
         self.failure: EngineFailure | None = None
-        self.book: PeerBook | None = None
+        self.book: PeerRegistry | None = None
         self.epochs: dict[str, int] = {}
         self._host = host
         self._compactor: Compactor | None = None
@@ -149,7 +149,7 @@ class SimEngine:
             new_id=server.new_id,
         )
         self._opened = directory.boot
-        self.book = PeerBook.open(
+        self.book = PeerRegistry.open(
             directory.files,
             node=server.name,
             directory=directory.id,
@@ -185,7 +185,7 @@ class SimEngine:
             self._compactor = InlineCompactor(
                 CompactionConfig(
                     (),
-                    compaction.parameters(settings.limits),
+                    compaction.job_parameters(settings.limits),
                     after_entries=settings.compact_after,
                     keep_entries=settings.compact_keep,
                 ),
@@ -226,7 +226,7 @@ class SimEngine:
         """Of everything applied so far, and cut the log to it, if this node takes snapshots at all."""
         actor = self.server.actor
         if self._compactor is not None and self.failure is None and actor is not None:
-            actor.create_task(self._compactor.take_now())
+            actor.create_task(self._compactor.take_snapshot_now())
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
         """As the real driver: the newest snapshot, taken anew if it has less than entry `wanted`. None: there is none."""
@@ -236,7 +236,7 @@ class SimEngine:
         for _ in range(BACKUP_ATTEMPTS):
             if store.newest is not None and store.newest.index >= wanted:
                 break
-            await compactor.take_now()
+            await compactor.take_snapshot_now()
         newest = store.newest
         if newest is None or newest.index < wanted:
             return None  # entries were applied that are not on the disk yet; the real driver refuses, too
@@ -290,7 +290,7 @@ class SimEngine:
             return
         try:
             kernel.tick()
-            kernel.release(self._deliver)
+            kernel.sync_and_send(self._deliver)
         except (EngineFailure, OSError) as error:
             self.fail(error)
             return
@@ -330,7 +330,7 @@ class SimEngine:
             self._housekeeping_at = now + HOUSEKEEPING_SECONDS * self.server.world.pace
             self._guarded(self.journal.onOneSecondTimer)
             if self._compactor is not None:
-                self._compactor.consider()
+                self._compactor.start_if_due()
 
     def _plan(self, deadline: float | None) -> None:
         if deadline is None:

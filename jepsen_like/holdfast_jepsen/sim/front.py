@@ -14,8 +14,8 @@ from holdfast.protocol import bodies, views
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem
 from holdfast.table.outcomes import Granted
-from holdfast_coordinator.access import EVERYBODY
-from holdfast_coordinator.http.routes.calls import Calls
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
+from holdfast_coordinator.http.routes.handler_context import HandlerContext
 from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Front:
 
     def __init__(self, node: Node, limits: Limits) -> None:
         nothing = cast("Any", None)  # neither metrics nor bounds of a server are asked for here
-        self._calls = Calls(node, nothing, limits, nothing, _no_new_session)
+        self._calls = HandlerContext(node, nothing, limits, nothing, _no_new_session)
         self._limits = limits
 
     async def barrier(self) -> Machine:
@@ -48,25 +48,27 @@ class Front:
             body = bodies.decode_acquire(request, msgpack=False)
             return requests.acquire(body, _no_new_session, self._limits)
         [entry] = stream_frames.decode_frame(request)
-        if isinstance(entry, stream_frames.Wrong):
+        if isinstance(entry, stream_frames.InvalidEntry):
             raise entry.problem
-        return stream_frames.operation_of(cast("Any", entry), self._limits)
+        return stream_frames.build_operation(cast("Any", entry), self._limits)
 
     def answer_of(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
         """The frame that tells the outcome; or, of a plain call, the JSON of [status, body]."""
         if is_frame:
-            entry = stream_frames.answer_of(NUMBER, outcome)
+            entry = stream_frames.build_success_response(NUMBER, outcome)
             if entry is not None:
                 return stream_frames.encode_frame([entry])
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
-        return refused(self._calls.problem_of(EVERYBODY, outcome), is_frame=is_frame)
+        return refused(
+            self._calls.convert_failure(UNRESTRICTED_IDENTITY, outcome), is_frame=is_frame
+        )
 
 
 def refused(problem: Problem, *, is_frame: bool) -> bytes:
     """The same for what a node does not do."""
     if is_frame:
-        return stream_frames.encode_frame([stream_frames.refused(NUMBER, problem)])
+        return stream_frames.encode_frame([stream_frames.build_error_entry(NUMBER, problem)])
     return msgspec.json.encode([problem.status, problem.body()])
 
 

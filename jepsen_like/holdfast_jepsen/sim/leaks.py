@@ -55,7 +55,7 @@ class Leaks:
         self.start()
         majority = self.majority(SOON)
         leader = next((s for s in majority if s.engine and s.engine.is_leader), None)
-        if leader is None or leader.node is None or not leader.node.is_whole:
+        if leader is None or leader.node is None or not leader.node.is_table_readable:
             self.seen.clear()
             return
         state, still = leader.node.machine.state, {}

@@ -12,7 +12,7 @@ import contextlib
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.sim.cluster import Cluster
@@ -100,7 +100,7 @@ class ChangingCluster(Cluster):
     def may_change(self, *, adds: bool) -> bool:
         """Whether the operator would begin such a change now: not during another one, and not before all nodes run this version."""
         leader = self.leader
-        if self._change is not None or leader is None or leader.level < HIGHEST:
+        if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
             return False
         voters = self.watch.configurations.voters
         return (

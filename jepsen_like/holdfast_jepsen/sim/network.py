@@ -73,7 +73,7 @@ class Network:
         self._blocked: set[tuple[str, str]] = set()
         self._delays: dict[tuple[str, str], int] = {}
         self._epoch = 0
-        self.introduce: Callable[[str, str], bool] = lambda one, other: True
+        self.build_introduction: Callable[[str, str], bool] = lambda one, other: True
         """Whether two machines that meet accept each other; whoever builds the cluster knows how they do."""
         self.losses = 0.0
         """Part of what is sent that is lost and comes later, in its place: TCP repeats it."""
@@ -167,7 +167,7 @@ class Network:
     def supersede(self, one: str, other: str) -> bool:
         """A new connection replaces one that its ends still think to be alive. False: there is none, or none can be had."""
         pair = _pair(one, other)
-        if pair not in self._connections or not self.introduce(*pair):
+        if pair not in self._connections or not self.build_introduction(*pair):
             return False
         del self._connections[pair]
         self._connect(pair)
@@ -297,7 +297,7 @@ class Network:
         ends = [self._ends[name].actor for name in pair]
         is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
         is_up = all(actor is not None and not actor.is_paused for actor in ends)
-        if is_open and is_up and self.introduce(*pair):
+        if is_open and is_up and self.build_introduction(*pair):
             self._connect(pair)
         else:
             self._redial(pair)

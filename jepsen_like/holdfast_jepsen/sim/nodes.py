@@ -63,7 +63,7 @@ class Nodes:
         for server in self.servers:
             self.watch.servers[server.name] = server
             self.network.add(server)
-        self.network.introduce = self._introduce
+        self.network.build_introduction = self._introduce
         self.gateway = Gateway(world, self.network, self.servers, Rng(seed, "gateway"))
         self.gateway.shop = ledger.shop_for(
             mix.name, mix.keys, Rng(seed, "shop"), ttl_ms=mix.ttl_ms[0]
@@ -98,13 +98,13 @@ class Nodes:
         kernel = by_name[dialer].engine.kernel  # type: ignore[union-attr]
         if kernel is not None and dialed not in kernel.contacts:
             return False  # it does not know where the other is
-        theirs, ours = second.introduce(), first.introduce()
-        by_first, by_second = first.judge(other, theirs), second.judge(one, ours)
+        theirs, ours = second.build_introduction(), first.build_introduction()
+        by_first, by_second = first.check_peer(other, theirs), second.check_peer(one, ours)
         if by_first.code != ACCEPTED or by_second.code != ACCEPTED:
             return False
-        return by_name[one].survives(first.met, other, theirs, by_second) and by_name[
+        return by_name[one].survives(first.on_peer_accepted, other, theirs, by_second) and by_name[
             other
-        ].survives(second.met, one, ours, by_first)
+        ].survives(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
         """One node at least runs a version that knows only the first format level."""

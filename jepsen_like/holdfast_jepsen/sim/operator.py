@@ -50,7 +50,7 @@ class Operator:
     def _look(self) -> None:
         self.start()
         server = self._rng.choice(self._cluster.servers)
-        if server.actor is None or server.node is None or not server.node.is_whole:
+        if server.actor is None or server.node is None or not server.node.is_table_readable:
             return
         state = server.node.machine.state
         closed = [

@@ -70,7 +70,7 @@ class SimPayments:
     def _closed_keys(self) -> dict[str, str] | None:
         """Return the leader's closed keys, or None while an order is held or no leader can be read."""
         leader = self._cluster.leader
-        if leader is None or leader.node is None or not leader.node.is_whole:
+        if leader is None or leader.node is None or not leader.node.is_table_readable:
             return None
         views = [leader.node.machine.lock(key) for key in self.backend.queue.orders]
         if any(view.holders for view in views):

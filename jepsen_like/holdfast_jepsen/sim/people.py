@@ -68,7 +68,7 @@ class People:
         self._compare_reports()
         server, rng = self._rng.choice(self._cluster.servers), self._rng
         node = server.node
-        if server.actor is None or node is None or not node.is_whole:
+        if server.actor is None or node is None or not node.is_table_readable:
             return
         state, violated = node.machine.state, self._cluster.watch.violated
         for wrong in (
@@ -89,7 +89,10 @@ class People:
             self._after(PAGE_PAUSE_MS, self._go_on, node, scan, after)
 
     def _go_on(self, node: Node, scan: Scan, after: str | None) -> None:
-        if not any(each.node is node for each in self._cluster.servers) or not node.is_whole:
+        if (
+            not any(each.node is node for each in self._cluster.servers)
+            or not node.is_table_readable
+        ):
             return  # it has died, or is busy
         while not scan.step(node.machine.state):
             pass

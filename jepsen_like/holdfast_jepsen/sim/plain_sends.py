@@ -10,8 +10,8 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent
-from holdfast.connection.pending_call import Sent
+from holdfast.connection.pending_call import PendingCall
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import Request
 from holdfast_jepsen.workloads import recorder
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast.connection.stream_frames import Entry
     from holdfast.runtime.clock import Clock
 
-    Attempt = Callable[..., Awaitable[Answer]]
+    Attempt = Callable[..., Awaitable[Response]]
 
 ACQUIRE_FIELDS: Final = (
     "session",
@@ -47,7 +47,7 @@ CALLS: Final = {
 }
 
 
-class ToldInFrame(Answer):
+class ToldInFrame(Response):
     """An answer, and the entry of the frame that brought it."""
 
     entry: Entry
@@ -68,10 +68,10 @@ class Sender:
         """See `Carrier`."""
         return asyncio.get_running_loop()
 
-    def send(self, entry: Entry, seconds: float) -> Sent:
+    def send(self, entry: Entry, seconds: float) -> PendingCall:
         """See `StreamConnection.send`."""
         now = self._clock.now()
-        sent = Sent(self, next(self._numbers), now, now + seconds)
+        sent = PendingCall(self, next(self._numbers), now, now + seconds)
         sent.is_wait = entry[0] == numbers.ACQUIRE and entry[5] != 0
         request_type, fields = CALLS[entry[0]]
         named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
@@ -82,11 +82,11 @@ class Sender:
         self._asking[sent.number] = self.loop.create_task(asking)
         return sent
 
-    async def _ask(self, sent: Sent, request: Request, seconds: float) -> None:
+    async def _ask(self, sent: PendingCall, request: Request, seconds: float) -> None:
         result: Any
         try:
             answer = await self._attempt(self.endpoint, request, seconds=seconds)
-        except (NotSent, NoAnswer) as error:
+        except (NotSent, NoResponse) as error:
             result = error
         else:
             assert isinstance(answer, ToldInFrame)
@@ -95,7 +95,7 @@ class Sender:
         if not sent.future.done():
             sent.future.set_result(result)
 
-    def forget(self, sent: Sent) -> None:
+    def forget(self, sent: PendingCall) -> None:
         """See `Carrier`."""
         asking = self._asking.pop(sent.number, None)
         if asking is not None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.errors import EngineFailure
-    from holdfast_coordinator.raft.membership.peers import PeerBook
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
     from holdfast_coordinator.raft.ports import Host
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
     from holdfast_coordinator.raft.storage.journal import Journal
@@ -39,7 +39,7 @@ class Engine(Protocol):
     def store(self) -> SnapshotStore | None: ...
 
     @property
-    def book(self) -> PeerBook | None: ...
+    def book(self) -> PeerRegistry | None: ...
 
     @property
     def is_leader(self) -> bool: ...

@@ -1,6 +1,6 @@
 """Somebody who reads linearizably, at any node: who holds a key, the history of one, where a watch begins, and backups.
 
-Rule: a read goes the way of a real one (`http.calls.Calls.barrier`, then the machine of that node). It must show at least what had
+Rule: a read goes the way of a real one (`HandlerContext.barrier`, then the machine of that node). It must show at least what had
 been committed anywhere when it was asked for; what it says of a key stands in the history as an operation, and is judged with those
 of the clients. A read may fail, and a node may die over it; then it has said nothing.
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.protocol import views
 from holdfast.protocol.problems import Problem
 from holdfast.table import Machine, check_invariants
-from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_jepsen.history.history import Operation, Seen
 from holdfast_jepsen.sim.world import MILLISECOND
 
@@ -119,7 +119,7 @@ class Reader:
         revision they were."""
         del called
         event_log, story = machine.event_log, self._cluster.story
-        found = {each.revision: each for each in event_log.of_key(key, 0)}
+        found = {each.revision: each for each in event_log.events_of_key(key, 0)}
         wrong = [
             revision
             for revision, record in story.items()
@@ -144,7 +144,9 @@ class Reader:
         if found is None:
             return
         index, payload = found
-        check_invariants(Machine.restore(unwrap(payload)[1], server.settings.limits))
+        check_invariants(
+            Machine.restore(split_snapshot_payload(payload)[1], server.settings.limits)
+        )
         self._cluster.backups += 1
         if index < wanted:
             self._cluster.watch.violated(

@@ -17,7 +17,7 @@ from holdfast.protocol.export import export
 from holdfast.table import Machine, begin_incarnation, check_invariants
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
-from holdfast.table.records import Phase
+from holdfast.table.records import SharedPhase
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.sim.cluster import Cluster
@@ -48,7 +48,7 @@ def taken(cluster: Cluster) -> Backup | None:
     """Of the first node that runs; None: none does."""
     for server in cluster.servers:
         node, engine = server.node, server.engine
-        if node is not None and engine is not None and node.is_whole:
+        if node is not None and engine is not None and node.is_table_readable:
             machine = node.machine
             history = _verified(machine.event_log)
             return Backup(engine.applied_index, engine.term, machine.snapshot(), history)
@@ -76,11 +76,11 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
     for wrong in _not_as_before(before, machine.state, keep_holds=keep_holds):
         new.watch.violated(f"after a restore {wrong}")
     _judge(new, machine, backup.history, old.watch.last_token)
-    seed_state = seeding.Seed(CLUSTER, backup.index, backup.term, machine.snapshot())
+    seed_state = seeding.InitialState(CLUSTER, backup.index, backup.term, machine.snapshot())
     small = partial(Journal, segment_bytes=SEGMENT_BYTES, reserve_bytes=RESERVE_BYTES)
     with mock.patch.object(seeding, "Journal", small):  # as shipped it would be megabytes of zeros
         for server in new.servers:
-            seeding.seed_all(
+            seeding.seed_data_directories(
                 seed_state,
                 {server.name: DATA_DIR},
                 new.names,
@@ -115,10 +115,11 @@ def _verified(event_log: EventLog) -> tuple[verifying.Verified, str]:
     lines = b"".join(export(event_log, CLUSTER, 0)).splitlines()
     found = verifying.verify(lines)
     opened = [
-        verifying._packed(reader, revision) for reader, revision in _open_records(lines, found)
+        verifying._read_hashed_fields(reader, revision)
+        for reader, revision in _open_records(lines, found)
     ]
     head = (
-        verifying._chained(found.head, found.last_revision + 1 - found.uncovered, opened)
+        verifying._block_hash(found.head, found.last_revision + 1 - found.uncovered, opened)
         if opened
         else found.head
     )
@@ -127,9 +128,9 @@ def _verified(event_log: EventLog) -> tuple[verifying.Verified, str]:
 
 def _open_records(
     lines: list[bytes], found: verifying.Verified
-) -> list[tuple[verifying._Reader, int]]:
+) -> list[tuple[verifying._ExportReader, int]]:
     first = found.last_revision + 1 - found.uncovered
-    reader = verifying._Reader(lines[len(lines) - 1 - found.uncovered :])
+    reader = verifying._ExportReader(lines[len(lines) - 1 - found.uncovered :])
     return [(reader, first + number) for number in range(found.uncovered)]
 
 
@@ -147,8 +148,8 @@ def _judge(
         new.watch.violated(f"revision {found.first_revision} is told a second time after a restore")
     if machine.last_token <= highest:
         new.watch.violated(f"token {highest} may be granted a second time after a restore")
-    for key, stands in machine.state.standing.items():
-        if isinstance(stands, Phase) and stands.fence <= highest:
+    for key, stands in machine.state.occupants.items():
+        if isinstance(stands, SharedPhase) and stands.fence <= highest:
             new.watch.violated(
                 f"{key}: fence {stands.fence} is shown a second time after a restore"
             )

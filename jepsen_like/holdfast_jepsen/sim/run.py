@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from holdfast.table import check_invariants
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story
 from holdfast_jepsen.faults import members
 from holdfast_jepsen.faults import plan as plans
@@ -276,7 +276,7 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         if last.is_spoken and cluster.payments is not None:
             cluster.payments.finish(cluster.clients[0])
         for server in cluster.servers:
-            if server.node is not None and server.node.is_whole:
+            if server.node is not None and server.node.is_table_readable:
                 check_invariants(server.node.machine)
         if last.is_spoken and varied.engine_class is WiredEngine:
             ask_operator_calls(cluster, ending)
@@ -453,7 +453,7 @@ class _LastWord:
     @property
     def _is_raised(self) -> bool:
         leader = self._cluster.leader
-        return leader is not None and leader.level == HIGHEST
+        return leader is not None and leader.level == HIGHEST_LEVEL
 
     async def _work(self, client: SimClient) -> None:
         await client.get_every_key(self._keys, LAST_WORD_TTL_MS * client.mix.pace)

@@ -12,14 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from holdfast.protocol.problems import Problem
-from holdfast.table import Levels, Limits
-from holdfast.table.levels import KNOWN, LOWEST
+from holdfast.table import FormatLevelRange, Limits
+from holdfast.table.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.checker.watched_host import WatchedHost
 from holdfast_jepsen.sim import disks, redis_front
 from holdfast_jepsen.sim.front import Front, refused
@@ -91,7 +91,7 @@ class Server:
     ) -> None:
         self.name = name
         self.peers = tuple(other for other in names if other != name)
-        self.levels = KNOWN
+        self.levels = SUPPORTED_LEVELS
         """Of the version that it runs, or will run when it is started next."""
         self._names = names
         self.world = world
@@ -143,7 +143,7 @@ class Server:
     @property
     def is_old(self) -> bool:
         """It runs a version that knows only the first format level."""
-        return self.levels != KNOWN
+        return self.levels != SUPPORTED_LEVELS
 
     @property
     def level(self) -> int:
@@ -152,11 +152,11 @@ class Server:
 
     def begin_old(self) -> None:
         """Whatever is started here is of the older version, until it is upgraded."""
-        self.levels = Levels(LOWEST, LOWEST)
+        self.levels = FormatLevelRange(LOWEST_LEVEL, LOWEST_LEVEL)
 
     def upgrade(self) -> None:
         """The older version ends; what is started next is the newer one."""
-        self.levels = KNOWN
+        self.levels = SUPPORTED_LEVELS
         self.kill()
 
     # Its clock.
@@ -345,7 +345,7 @@ class Server:
         """From when something is to happen at a step on it: there are thousands."""
         self.disk.before = self._before_step if self.trap or self._disk_errors else None
 
-    def _before_step(self, step: Step) -> None:
+    def _before_step(self, step: DiskOperation) -> None:
         if self.trap is not None:
             if self._renamed_snapshot:
                 self._renamed_snapshot = False

@@ -30,10 +30,12 @@ from pysyncobj import SyncObj, SyncObjConf, journal, replicated, syncobj
 from pysyncobj.pickle import dumps, loads
 from pysyncobj.transport import Transport
 
-from holdfast_coordinator.raft.core.pysyncobj_adapter import NEVER as NO_COMPACTION
+from holdfast_coordinator.raft.core.pysyncobj_adapter import (
+    COMPACTION_DISABLED_THRESHOLD as NO_COMPACTION,
+)
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.membership.peers import PeerBook, Verdict
+from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, read_file
 from holdfast_jepsen.sim import disks
 from holdfast_jepsen.sim.engine import DATA_DIR, SimEngine
@@ -160,7 +162,7 @@ class StockEngine(SimEngine):
         self._tell(self._replica.doTick, 0)
         if self.server.world.now >= self._writeback_at:
             self._writeback_at += WRITEBACK
-            self.server.disk.settle()
+            self.server.disk.flush_effects()
         if self._timer is not None:
             cancel(self._timer)
         world = self.server.world
@@ -231,15 +233,15 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
         return is_sent
 
 
-class Anybody(PeerBook):
+class Anybody(PeerRegistry):
     """The library does not know disks: whoever has the name of a node is taken for it (D37)."""
 
     is_complete = True
 
-    def judge(self, *_: object) -> Verdict:
-        return Verdict()
+    def check_peer(self, *_: object) -> HandshakeVerdict:
+        return HandshakeVerdict()
 
-    def met(self, *_: object) -> None:
+    def on_peer_accepted(self, *_: object) -> None:
         """There is nothing to remember."""
 
 

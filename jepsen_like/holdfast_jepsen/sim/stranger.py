@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table.operations import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     Barrier,
@@ -54,7 +54,7 @@ HANGS_UP: Final = 0.1
 REMEMBERED: Final = 12
 SHARED: Final = Terms("shared")
 TERMS: Final = (
-    *(PLAIN,) * 6,
+    *(DEFAULT_TERMS,) * 6,
     *(SHARED,) * 4,
     Terms("shared", 1),
     Terms("shared", 2),

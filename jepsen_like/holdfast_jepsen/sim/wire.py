@@ -35,11 +35,11 @@ def through_damage(kind: str, content: Any, rng: Rng) -> Any | None:
         body = frames.pack_body(frames.KIND_RAFT, packed)
     else:
         body = frames.pack_body(frames.KIND_APPLICATION, [msgpack.packb(content)])
-    frame = frames.pack_frame(KEY, 0, body)[frames.LENGTH.size :]
+    frame = frames.pack_frame(KEY, 0, body)[frames.LENGTH_PREFIX.size :]
     try:
-        opened = frames.open_frame(KEY, 0, damaged(frame, rng))
+        opened = frames.verify_frame(KEY, 0, damaged(frame, rng))
         _, items = frames.decode_body(opened, ENTRY_BYTES_MAX)
-    except frames.Rejected:
+    except frames.ConnectionRejected:
         return None
     return items if kind == "raft" else b"".join(items)
 

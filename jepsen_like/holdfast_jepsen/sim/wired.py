@@ -52,7 +52,7 @@ class WiredEngine(Engine):
         settings, names = server.settings, (server.name, *server.peers)
         compacts = CompactionConfig(
             (),
-            compaction.parameters(settings.limits),
+            compaction.job_parameters(settings.limits),
             after_entries=settings.compact_after,
             keep_entries=settings.compact_keep,
         )
@@ -252,8 +252,8 @@ class _Ears:
         self.on_connected = ears.on_connected
         self.on_disconnected = ears.on_disconnected
         self.on_payloads = ears.on_payloads
-        self.on_full = ears.on_full
-        self.on_room = ears.on_room
+        self.on_send_buffer_full = ears.on_send_buffer_full
+        self.on_send_buffer_drained = ears.on_send_buffer_drained
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
         """What was said on the other end arrives, all of it, in order."""

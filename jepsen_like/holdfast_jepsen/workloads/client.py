@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.client import AsyncClient, Ports, Settings
-from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.requester import BUSY_CODES
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
-from holdfast.sessions.lease import deadline_after
-from holdfast.table import PLAIN, Terms
+from holdfast.sessions.lease import safe_lease_deadline
+from holdfast.table import DEFAULT_TERMS, Terms
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Belief, History, Lease
 from holdfast_jepsen.sim.rng import Rng
@@ -31,7 +31,7 @@ from holdfast_jepsen.workloads.recorder import Recorder
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant
-    from holdfast.connection.attempts import Transport
+    from holdfast.connection.transport import Transport
     from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
@@ -125,7 +125,7 @@ class Client:
         raise NotImplementedError
 
     async def ask_redis_port(self, endpoint: str, words: list[bytes], *, seconds: float) -> Any:
-        """One request of a client of Redis to this node. Raises `NotSent`, `NoAnswer`, and `PortError`."""
+        """One request of a client of Redis to this node. Raises `NotSent`, `NoResponse`, and `PortError`."""
         raise NotImplementedError
 
     def session_behind(self, value: str) -> str:
@@ -166,7 +166,7 @@ class Client:
         body: Callable[[Hold], Awaitable[None]],
         *,
         wait_ms: int,
-        terms: Terms = PLAIN,
+        terms: Terms = DEFAULT_TERMS,
         max_hold_ms: int | None = None,
         progress_ms: int | None = None,
     ) -> bool:
@@ -260,7 +260,7 @@ class Client:
 
         async def checkpoint() -> None:
             exclusive, notes = cast("AsyncGrant", grant), self._history.checkpoints
-            number = grant._notes + 1
+            number = grant._checkpoint_number + 1
             await exclusive.checkpoint(str(number))
             notes[grant.token] = max(number, notes.get(grant.token, 0))
 
@@ -360,7 +360,7 @@ class Client:
         *,
         ttl_ms: int,
         wait_ms: int,
-        terms: Terms = PLAIN,
+        terms: Terms = DEFAULT_TERMS,
     ) -> None:
         """As a script with curl would: one request. `body` releases it, or does not."""
         pace = self.mix.pace
@@ -384,14 +384,14 @@ class Client:
             )
         except NotSent:
             return self._told_refused(note)
-        except NoAnswer:
+        except NoResponse:
             return None
         if answer.code is not None:
             return self._told_refused(note) if answer.body.get("code") in BUSY_CODES else None
         [granted] = self._recorder.asked.pop(note)
         # The lease began at the grant, and not before the request was sent.
         self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
-        ends_at = deadline_after(answer.sent_at, asked["ttl_ms"] / MS_PER_SECOND)
+        ends_at = safe_lease_deadline(answer.sent_at, asked["ttl_ms"] / MS_PER_SECOND)
         self._trust(granted, lambda: ends_at)
 
         async def release() -> None:
@@ -399,7 +399,7 @@ class Client:
             about = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
-                await library._requester.ask(recorder.RELEASE(**about), give_up_at=give_up_at)
+                await library._requester.request(recorder.RELEASE(**about), give_up_at=give_up_at)
 
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
 

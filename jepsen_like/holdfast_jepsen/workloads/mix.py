@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from holdfast.table import PLAIN, Terms
+from holdfast.table import DEFAULT_TERMS, Terms
 from holdfast_jepsen.sim.world import MILLISECOND
 from holdfast_jepsen.workloads import ledger, once, payments
 from holdfast_jepsen.workloads.careless import CARELESS, hang_up
@@ -233,7 +233,7 @@ def _terms(client: Client) -> Terms:
     mix, rng = client.mix, client.rng
     if mix.limit:
         return Terms(mode="shared", limit=mix.limit)
-    return Terms(mode="shared") if rng.chance(mix.shared) else PLAIN
+    return Terms(mode="shared") if rng.chance(mix.shared) else DEFAULT_TERMS
 
 
 def _strict(client: Client, terms: Terms) -> Terms:

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, NotSent, Steering, Telling
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_status
 from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
+from holdfast.connection.transport import LeaderAwareTransport, NotSent, PushTransport, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
 from holdfast.wire import Code
@@ -28,7 +28,7 @@ from holdfast_jepsen.history import Lease, Operation, Seen
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.attempts import Transport
+    from holdfast.connection.transport import Transport
     from holdfast_jepsen.history import History
 
 OPEN, RENEW, CLOSE = bodies.OpenBody, RenewBody, CloseBody
@@ -100,7 +100,7 @@ class Recorder:
         self._attempts: set[int] = set()
         """The tokens of attempts, which complete only their first key."""
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """See `Transport`."""
         if self.is_over:
             raise NotSent("the process is gone")
@@ -125,20 +125,22 @@ class Recorder:
         self.observer(type(request), "response")
         return answer
 
-    def tell(self, session: str, told: Callable[[tuple[int, ...] | None], None]) -> None:
-        """See `Telling`."""
-        if isinstance(self._inner, Telling):
-            self._inner.tell(session, told)
+    def subscribe_session(
+        self, session: str, told: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
+        """See `PushTransport`."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.subscribe_session(session, told)
 
-    def tell_no_more(self, session: str) -> None:
-        """See `Telling`."""
-        if isinstance(self._inner, Telling):
-            self._inner.tell_no_more(session)
+    def unsubscribe_session(self, session: str) -> None:
+        """See `PushTransport`."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.unsubscribe_session(session)
 
-    def steer(self, endpoints: Endpoints) -> None:
-        """See `Steering`."""
-        if isinstance(self._inner, Steering):
-            self._inner.steer(endpoints)
+    def track_leader(self, endpoints: Endpoints) -> None:
+        """See `LeaderAwareTransport`."""
+        if isinstance(self._inner, LeaderAwareTransport):
+            self._inner.track_leader(endpoints)
 
     async def aclose(self) -> None:
         """The connections are those of the process, not of one client of it."""
@@ -203,7 +205,7 @@ class Recorder:
 
     # What is answered.
 
-    def _answered(self, record: _Record, request: Request, answer: Answer, sent: int) -> None:
+    def _answered(self, record: _Record, request: Request, answer: Response, sent: int) -> None:
         code = answer.body.get("code")
         if code in BUSY_CODES:
             return
@@ -229,7 +231,7 @@ class Recorder:
         elif operation.kind != "end":
             self._refused(record, answer.body)
 
-    def _leased(self, request: Request, answer: Answer, sent: int) -> None:
+    def _leased(self, request: Request, answer: Response, sent: int) -> None:
         if answer.code is None:
             body = request_fields(request)
             # An old session may have been found: what it says remains is all that can be relied on.

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.http import NoAnswer, NotSent
-from holdfast.sessions.lease import deadline_after
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.sessions.lease import safe_lease_deadline
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Lease, Operation, Seen
 from holdfast_jepsen.sim.world import MILLISECOND, SECOND
@@ -71,7 +71,7 @@ async def one_round(client: Client, library: AsyncClient) -> None:
 
 
 async def _ask(client: Client, *words: str | int) -> Any:
-    """Any node. Raises `NotSent` if it has done nothing, and `NoAnswer` if nobody knows."""
+    """Any node. Raises `NotSent` if it has done nothing, and `NoResponse` if nobody knows."""
     mix = client.mix
     endpoint = client.rng.choice(client._endpoints)
     sent = [str(word).encode() for word in words]
@@ -81,7 +81,7 @@ async def _ask(client: Client, *words: str | int) -> Any:
         if str(error).startswith(NOTHING_DONE):
             raise NotSent(str(error)) from error
         if str(error).startswith(UNKNOWN):
-            raise NoAnswer(str(error)) from error
+            raise NoResponse(str(error)) from error
         raise
 
 
@@ -90,7 +90,7 @@ async def _look(client: Client, key: str) -> None:
     called = client.true_time
     try:
         value, fence = await _ask(client, "EVAL", LOOK, 1, key)
-    except (NotSent, NoAnswer):
+    except (NotSent, NoResponse):
         return
     if value == OF_ANOTHER_KIND:
         return
@@ -145,7 +145,7 @@ class _Lock:
         except NotSent:
             _answered(client, made, "refused")
             return None
-        except NoAnswer:
+        except NoResponse:
             if client.rng.chance(RELEASED_UNSEEN):
                 await self._give_up()
             return None
@@ -167,7 +167,7 @@ class _Lock:
         while client._clock.now() < self._ends_at:
             try:
                 return await _ask(client, "FENCE", self._key, self._value) or 0
-            except (NotSent, NoAnswer):
+            except (NotSent, NoResponse):
                 await asyncio.sleep(AGAIN_MS * client.mix.pace / 1000)
         return 0
 
@@ -176,7 +176,7 @@ class _Lock:
         client, called, sent_at = self._client, self._client.true_time, self._client._clock.now()
         try:
             told = await _ask(client, "EVAL", EXTEND, 1, self._key, self._value, self._ttl_ms)
-        except (NotSent, NoAnswer):
+        except (NotSent, NoResponse):
             return
         if told:
             self._ends_at = self._deadline(sent_at)
@@ -188,7 +188,7 @@ class _Lock:
             told = await _ask(client, "EVAL", RELEASE, 1, self._key, self._value)
         except NotSent:
             _answered(client, made, "refused")
-        except NoAnswer:
+        except NoResponse:
             pass
         else:
             _answered(client, made, "ok" if told else "not_held")
@@ -198,7 +198,7 @@ class _Lock:
         made = self._operation("cancel")
         try:
             await _ask(self._client, "EVAL", RELEASE, 1, self._key, self._value)
-        except (NotSent, NoAnswer):
+        except (NotSent, NoResponse):
             return
         _answered(self._client, made, "ok")
 
@@ -216,4 +216,4 @@ class _Lock:
         self._client._history.leases.append(lease)
 
     def _deadline(self, sent_at: float) -> float:
-        return deadline_after(sent_at, self._ttl_ms / MS_PER_SECOND / self._client.mix.pace)
+        return safe_lease_deadline(sent_at, self._ttl_ms / MS_PER_SECOND / self._client.mix.pace)

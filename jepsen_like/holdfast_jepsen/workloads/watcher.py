@@ -37,7 +37,7 @@ class Watcher:
 
     def _look(self) -> None:
         server = self._rng.choice(self._cluster.servers)
-        if server.node is not None and server.actor is not None and server.node.is_whole:
+        if server.node is not None and server.actor is not None and server.node.is_table_readable:
             event_log = server.node.machine.event_log
             try:
                 self._take(server.name, event_log.read(self.seen, RECORDS_A_LOOK))

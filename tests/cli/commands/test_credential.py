@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from holdfast.cli.commands.credential import credential
 from holdfast.protocol.bearer import BEARER_BYTES_MAX
-from holdfast_coordinator.access import AccessFile, IdentityFile, checked
+from holdfast_coordinator.access import AccessSettings, IdentitySettings, parse_access
 from holdfast_coordinator.http.auth import authentication as callers
 
 if TYPE_CHECKING:
@@ -29,10 +29,10 @@ def test_a_node_takes_what_a_digest_was_made_of(length: int) -> None:
         0,
         hashlib.sha256(token.encode()).hexdigest(),
     )
-    access = checked(
-        AccessFile([IdentityFile("worker", [result.output.strip()])]), by_certificate=False
+    access = parse_access(
+        AccessSettings([IdentitySettings("worker", [result.output.strip()])]), by_certificate=False
     )
-    found = callers.find(access, [f"Bearer {token}"], None)
+    found = callers.find_identity(access, [f"Bearer {token}"], None)
     assert found is not None
     assert found.name == "worker"
 

@@ -15,6 +15,7 @@ from rich.console import Console
 import holdfast
 from holdfast.cli import status_watch
 from holdfast.cli.app import command
+from holdfast.cli.cluster_poll import ClusterPoll, has_quorum
 from holdfast.cli.commands import doctor
 from holdfast.cli.diagnosis import (
     CLOCK_DRIFT_BAD,
@@ -23,8 +24,7 @@ from holdfast.cli.diagnosis import (
     diagnose,
     relative_clock_rate_bounds,
 )
-from holdfast.cli.rounds import Round, has_quorum
-from holdfast.results.reports import NodeReport, report_of
+from holdfast.results.reports import NodeReport, parse_node_report
 
 NAMES = ("n1", "n2", "n3")
 NOW_MS = 1_800_000_000_000
@@ -89,19 +89,21 @@ def report(node: str, at: float, rate: float = 1.0, **changed: Any) -> NodeRepor
     """Asked at `at`; its clock runs `rate` times as fast as ours."""
     body = raw(node, **changed)
     body["clock_us"] = int((1_000 + (at + ON_THE_WAY / 2) * rate) * 1e6)
-    return report_of(body, at, at + ON_THE_WAY)
+    return parse_node_report(body, at, at + ON_THE_WAY)
 
 
-def look(at: float = 10.0, *, without: tuple[str, ...] = (), **changed: dict[str, Any]) -> Round:
+def look(
+    at: float = 10.0, *, without: tuple[str, ...] = (), **changed: dict[str, Any]
+) -> ClusterPoll:
     reports = tuple(
         report(name, at, **changed.get(name, {})) for name in NAMES if name not in without
     )
-    return Round(
+    return ClusterPoll(
         reports, {f"http://{name}": holdfast.Unreachable("connection refused") for name in without}
     )
 
 
-def wrong(first: Round, second: Round | None = None) -> list[Finding]:
+def wrong(first: ClusterPoll, second: ClusterPoll | None = None) -> list[Finding]:
     found = diagnose(first, second or first, now_ms=NOW_MS)
     assert all(each.advice for each in found if each.severity != "ok"), "each says what to do"
     return [each for each in found if each.severity != "ok"]
@@ -259,9 +261,10 @@ def test_a_clock_that_runs_apart_is_found_however_long_answers_take(rate: float)
 def test_clocks_that_cannot_be_compared_are_not_called_good() -> None:
     """Answers that took as long as the time between: that nothing was found says nothing. Nor does a clock that was restarted."""
     slow_way = [
-        Round(
+        ClusterPoll(
             tuple(
-                report_of(copy.deepcopy(dict(each.raw)), at, at + 1.0) for each in look(at).reports
+                parse_node_report(copy.deepcopy(dict(each.raw)), at, at + 1.0)
+                for each in look(at).reports
             )
         )
         for at in (0.0, 2.0)
@@ -311,7 +314,7 @@ def test_what_changes_while_we_look_is_found() -> None:
 class FakeClient:
     """Answers each look in turn, and the last one for ever."""
 
-    def __init__(self, rounds: list[Round]) -> None:
+    def __init__(self, rounds: list[ClusterPoll]) -> None:
         self.rounds = rounds
 
     async def __aenter__(self) -> FakeClient:
@@ -328,14 +331,14 @@ class FakeClient:
         }
 
 
-def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[Round], *words: str) -> Any:
+def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: str) -> Any:
     client = FakeClient(rounds)
     for module in (doctor, status_watch):
         monkeypatch.setattr(module, "connect_cluster", lambda endpoints: client)
     return CliRunner().invoke(command, [*words, "--seconds", "0.1"])
 
 
-NOBODY = Round((), {"http://n1": holdfast.Unreachable("connection refused")})
+NOBODY = ClusterPoll((), {"http://n1": holdfast.Unreachable("connection refused")})
 
 
 def test_doctor_tells_what_to_do_and_ends_with_1(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -436,7 +439,7 @@ def test_a_node_that_gives_no_report_is_not_always_one_that_is_gone(
     error: holdfast.HoldfastError, advice: str, word: str
 ) -> None:
     """What is advised, and what is shown, says which it is."""
-    now = Round(look(without=("n3",)).reports, {"http://n3": error})
+    now = ClusterPoll(look(without=("n3",)).reports, {"http://n3": error})
     (found,) = wrong(now)
     assert (found.check, found.nodes) == ("answers", ("http://n3",))
     assert advice in found.advice

@@ -19,12 +19,12 @@ from holdfast.cli import connection, lock_runner
 from holdfast.cli.app import command
 from holdfast.cli.commands import history, watch
 from holdfast.protocol.export import export
-from holdfast.results.closed import closed_page_of
-from holdfast.results.explanation import explanation_of
-from holdfast.results.locks import lock_of
-from holdfast.results.records import history_page_of, record_of
+from holdfast.results.closed import parse_closed_page
+from holdfast.results.explanation import parse_explanation
+from holdfast.results.locks import parse_lock_info
+from holdfast.results.records import parse_event_record, parse_history_page
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits import TRAIL_BLOCK_RECORDS
+from holdfast.table.limits import EVENT_BLOCK_RECORDS
 from holdfast_ledger import Ledger
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ RECORD = {
 
 def trail_file(blocks: int = 2, rest: int = 3) -> bytes:
     event_log = EventLog(10, 10_000_000)
-    for number in range(blocks * TRAIL_BLOCK_RECORDS + rest):
+    for number in range(blocks * EVENT_BLOCK_RECORDS + rest):
         common = (number, 1_700_000_000_000 + number, number + 1, ("k",), "owner")
         event_log.append(("granted", *common, None, "exclusive", None, 5), 1)
     return b"".join(export(event_log, "c", 0))
@@ -112,7 +112,7 @@ class FakeClient:
         return None
 
     async def read_lock(self, key: str) -> holdfast.LockInfo:
-        return lock_of(self.lock_body)
+        return parse_lock_info(self.lock_body)
 
     async def explain(self, key: str) -> holdfast.Explanation:
         blocker = {"key": "k", "token": 9, "session_ref": "aa", "owner": "anna", "context": None}
@@ -123,21 +123,21 @@ class FakeClient:
             "held_ms": None,
             "since_revision": 1,
         }
-        return explanation_of(LOCK | {"waiters": [waiter], "grants": figures})
+        return parse_explanation(LOCK | {"waiters": [waiter], "grants": figures})
 
     async def closures(self, prefix: str, **more: Any) -> holdfast.ClosedPage:
         self.asked |= {"prefix": prefix, **more}
-        return closed_page_of({"closed": [CLOSED], "next": "k"})
+        return parse_closed_page({"closed": [CLOSED], "next": "k"})
 
     async def history(self, key: str, **more: Any) -> AsyncIterator[holdfast.Record]:
         self.asked |= {"key": key, **more}
         for each in self.records:
-            yield record_of(each)
+            yield parse_event_record(each)
 
     async def history_page(self, key: str, *, limit: int, **more: Any) -> holdfast.HistoryPage:
         late = {"key": key, "fence": 7, "highest": 9, "wall_ms": 1_700_000_060_000}
         page = {"key": key, "records": [], "next": None, "first_revision": 12, "last_revision": 12}
-        return history_page_of(page | {"late_writes": [late]})
+        return parse_history_page(page | {"late_writes": [late]})
 
     async def export_history(self, *, after: int) -> AsyncIterator[bytes]:
         self.asked |= {"after": after}
@@ -274,15 +274,15 @@ def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -
     assert "last 3 records cannot be verified" in result.stderr
     assert json.loads(run("history", "verify", str(file), "--json").stdout)["blocks"] == 2
     lines = file.read_bytes().splitlines(keepends=True)
-    number = 2 + TRAIL_BLOCK_RECORDS + 1
+    number = 2 + EVENT_BLOCK_RECORDS + 1
     lines[number] = lines[number].replace(b'"owner"', b'"0wner"').replace(b"0wner", b"owner", 1)
     lines[number] = lines[number].replace(b'"owner":"owner"', b'"owner":"other"')
     file.write_bytes(b"".join(lines))
     bad = run("history", "verify", str(file))
     assert bad.exit_code == 1
-    assert f"block {TRAIL_BLOCK_RECORDS + 1}" in bad.stderr
+    assert f"block {EVENT_BLOCK_RECORDS + 1}" in bad.stderr
     told = json.loads(run("history", "verify", str(file), "--json").stdout)
-    assert (told["ok"], told["block"]) == (False, TRAIL_BLOCK_RECORDS + 1)
+    assert (told["ok"], told["block"]) == (False, EVENT_BLOCK_RECORDS + 1)
 
 
 def test_force_carries_the_floor_to_a_ledger(client: FakeClient, tmp_path: Path) -> None:
@@ -355,7 +355,7 @@ async def test_watch_ends_when_nobody_reads_it_any_more(
 
 def test_watch_prints_a_line_for_each_event_until_it_is_ended(client: FakeClient) -> None:
     """Ctrl-C is the usual end; a gap is an error, or a line if that was asked for."""
-    client.events = [record_of(RECORD), holdfast.Restarted(9)]
+    client.events = [parse_event_record(RECORD), holdfast.Restarted(9)]
     result = run("watch", "k", "--after", "2", "--restart")
     assert result.exit_code == 130
     assert "ended  token 7" in result.stdout

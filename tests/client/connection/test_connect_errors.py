@@ -11,7 +11,7 @@ import pytest
 
 import holdfast
 from holdfast.connection import resolver
-from holdfast.connection.attempts import NotSent
+from holdfast.connection.transport import NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

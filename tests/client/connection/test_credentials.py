@@ -18,8 +18,8 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 from holdfast.connection import credentials
-from holdfast.connection.attempts import NotSent
 from holdfast.connection.http import HttpTransport
+from holdfast.connection.transport import NotSent
 from holdfast.protocol.requests import StatusBody
 from holdfast.runtime.clock import BootClock
 

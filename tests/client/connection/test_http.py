@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.connection.attempts import NoAnswer, NotSent
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.http import HttpTransport, parse_endpoints
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol.requests import StatusBody
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ async def test_an_answer_that_is_not_ours_is_no_answer(
     }[kind]
     cluster.script("cluster", step(raw=raw))
     transport = HttpTransport(clock=clock)
-    with pytest.raises(NoAnswer):
+    with pytest.raises(NoResponse):
         await transport.attempt(cluster.urls[0], CLUSTER, seconds=10.0)
     await transport.aclose()
 

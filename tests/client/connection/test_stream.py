@@ -18,12 +18,12 @@ from holdfast.connection import (
     stream_connection,
     stream_transport,
 )
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_status
 from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import Request
@@ -166,7 +166,7 @@ async def test_what_is_asked_while_frames_are_on_their_way_gathers(serve, transp
     node.answer = lambda entry: None
     node.frames.clear()
 
-    async def ask(number: int) -> asyncio.Task[Answer]:
+    async def ask(number: int) -> asyncio.Task[Response]:
         return asyncio.ensure_future(transport.attempt(node.url, releasing(number), seconds=20))
 
     async def frames(count: int) -> None:
@@ -384,7 +384,7 @@ async def test_a_node_that_is_not_there_took_nothing(transport):
 
 
 async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport):
-    """`NoAnswer`, for each that was on its way; the next call connects anew."""
+    """`NoResponse`, for each that was on its way; the next call connects anew."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
         asyncio.ensure_future(transport.attempt(node.url, acquiring(n), seconds=50)) for n in (1, 2)
@@ -393,7 +393,7 @@ async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport
     transport_of_node = node.sockets[0]._req.transport
     transport_of_node.abort()
     for outcome in await asyncio.gather(*asked, return_exceptions=True):
-        assert isinstance(outcome, NoAnswer)
+        assert isinstance(outcome, NoResponse)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
@@ -406,7 +406,7 @@ async def test_a_connection_whose_tasks_are_cancelled_is_over(serve, transport, 
     asked = asyncio.ensure_future(transport.attempt(node.url, acquiring(1), seconds=60))
     await asyncio.wait_for(node.heard.wait(), 50)
     transport.connections[node.url]._tasks[which].cancel()
-    with pytest.raises(NoAnswer, match="cancelled"):
+    with pytest.raises(NoResponse, match="cancelled"):
         await asyncio.wait_for(asked, 50)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
@@ -418,7 +418,7 @@ async def test_a_node_that_says_nothing_is_given_up(serve, transport):
     node = await serve(Node())
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     node.answer = lambda entry: None
-    with pytest.raises(NoAnswer, match="did not respond within"):
+    with pytest.raises(NoResponse, match="did not respond within"):
         await transport.attempt(node.url, renewal(), seconds=0.05)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
@@ -436,7 +436,7 @@ async def test_one_late_answer_does_not_end_a_connection_that_speaks(serve, tran
     )
     while not late.done():
         assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
-    assert isinstance(late.exception(), NoAnswer)
+    assert isinstance(late.exception(), NoResponse)
     assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 1
 
@@ -475,7 +475,7 @@ async def test_closing_ends_what_is_on_its_way(serve, transport):
     asked = asyncio.ensure_future(transport.attempt(node.url, acquiring(1), seconds=20))
     await asyncio.wait_for(node.heard.wait(), 50)
     await transport.aclose()
-    assert isinstance((await asyncio.gather(asked, return_exceptions=True))[0], NoAnswer)
+    assert isinstance((await asyncio.gather(asked, return_exceptions=True))[0], NoResponse)
     with pytest.raises(holdfast.ClientClosed):
         await transport.attempt(node.url, renewal(), seconds=50)
 
@@ -488,11 +488,11 @@ async def test_a_node_that_says_nothing_of_a_watch_is_given_up(serve, transport)
     reading = asyncio.ensure_future(feed.read(0.5))
     await asyncio.sleep(0)
     await node.push([numbers.LEADER, 0, "n1", node.url])
-    with pytest.raises(NoAnswer, match="sent no event or heartbeat for"):
+    with pytest.raises(NoResponse, match="sent no event or heartbeat for"):
         await reading
-    with pytest.raises(NoAnswer, match="sent no event or heartbeat for"):
+    with pytest.raises(NoResponse, match="sent no event or heartbeat for"):
         await feed.read(0.1)
-    with pytest.raises(NoAnswer, match="ended"):
+    with pytest.raises(NoResponse, match="ended"):
         await feed.read(5)
     await transport.open_feed(node.url, "", None, seconds=50)
     assert len(node.sockets) == 2
@@ -596,7 +596,7 @@ async def test_a_client_may_do_without(serve):
     node = await serve(Node())
     hf = holdfast.connect(node.url, stream=False)
     answer = await hf._requester.transport.attempt(node.url, renewal(), seconds=50)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, Response)
     assert node.plain == ["/v1/sessions/renew"]
     assert node.frames == []
     await hf.aclose()
@@ -627,7 +627,7 @@ def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
 
     def steered(*urls: str) -> Endpoints:
         made = Endpoints(urls, lambda: 0.0)
-        transport.steer(made)
+        transport.track_leader(made)
         return made
 
     return steered
@@ -784,7 +784,7 @@ async def test_nodes_that_point_at_each_other_move_a_client_seldom(clock):
         return True
 
     made = leader_endpoint.LeaderTracker(clock, opened, left.append)
-    made.steer(chosen)
+    made.track_leader(chosen)
     for _ in range(300):
         made.set_leader(chosen.after(chosen.current))  # "not me, the other one"
         clock.advance(0.1)
@@ -811,7 +811,7 @@ class Opening:
 async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.LeaderTracker, Endpoints]]:
     chosen, one = Endpoints(("a", "b", "c"), lambda: 0.0), Opening()
     made = leader_endpoint.LeaderTracker(clock, one.at, one.left.append)
-    made.steer(chosen)
+    made.track_leader(chosen)
     yield one, made, chosen
     await made.aclose()
 
@@ -872,7 +872,7 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     refusal = response_from_http(503, {"code": code}, 0.0, "a")
 
     class Refusing:
-        async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+        async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
             return refusal if endpoint == "a" else response_from_http(200, {}, 0.0, endpoint)
 
         async def aclose(self) -> None: ...
@@ -882,6 +882,6 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     chosen.on_overloaded = lambda: told.append(True)
     policy = retry.RetryPolicy(backoff_first=0.0)
     requester = Requester(Refusing(), chosen, clock, lambda: 0.0, policy)
-    conclusion = await requester.ask(renewal(), give_up_at=clock.now() + 5)
+    conclusion = await requester.request(renewal(), give_up_at=clock.now() + 5)
     assert (conclusion.response.endpoint, chosen.current) == ("b", "b")
     assert told == [True] * comes_back

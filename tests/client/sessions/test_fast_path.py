@@ -12,8 +12,8 @@ import pytest
 import holdfast
 from holdfast.client import AsyncClient, Ports, Settings
 from holdfast.connection import stream_frames
-from holdfast.connection.attempts import Answer, NoAnswer, NotSent
-from holdfast.connection.pending_call import Sent
+from holdfast.connection.pending_call import PendingCall
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.lock import Lock
 from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
 from holdfast.protocol import bodies
@@ -24,7 +24,7 @@ GRANT_FIELDS = [*(name for name in holdfast.Grant.__slots__ if name[0] != "_"), 
 FIRST_REPLIES = (
     None,
     NotSent("connection refused"),
-    NoAnswer("connection reset"),
+    NoResponse("connection reset"),
     *(
         [REFUSED, 0, status, {"code": code}]
         for status, code in ((409, "held"), (409, "not_held"), (504, "unknown_outcome"))
@@ -50,22 +50,22 @@ class ScriptedNode:
         kind = entry[0]
         return self._first.pop(kind, None) or [kind, 0, *self._replies.get(kind, [1])]
 
-    def send(self, entry: list[Any], seconds: float) -> Sent:
+    def send(self, entry: list[Any], seconds: float) -> PendingCall:
         self.fast_operations.append(entry[0])
-        call = Sent(self, 0, self._clock.now(), self._clock.now() + seconds)
+        call = PendingCall(self, 0, self._clock.now(), self._clock.now() + seconds)
         call.future.set_result(self._reply(entry))
         return call
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
-        entry = stream_frames.entry_of(request)
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        entry = stream_frames.encode_request(request)
         if entry is None:
             self.plain.append(request_fields(request))
         reply = self._reply(entry or [ACQUIRE])
         if isinstance(reply, Exception):
             raise reply
-        return stream_frames.answer_of(reply, request, self._clock.now(), endpoint)
+        return stream_frames.decode_response(reply, request, self._clock.now(), endpoint)
 
-    def forget(self, sent: Sent) -> None:
+    def forget(self, sent: PendingCall) -> None:
         assert sent.future.done()
 
     async def aclose(self) -> None:
@@ -135,4 +135,4 @@ async def test_an_added_option_reaches_the_node(
     await node.run(("k",), AttemptOptions(digest="d") if attempt else LockOptions())
     assert [each["priority"] for each in node.plain] == [3, 3]
     assert ACQUIRE not in node.fast_operations
-    assert stream_frames.entry_of(PriorityBody("k", session="s", request_id=1)) is not None
+    assert stream_frames.encode_request(PriorityBody("k", session="s", request_id=1)) is not None

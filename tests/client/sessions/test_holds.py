@@ -10,8 +10,14 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, Hooks
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions.caller_requests import ask
-from holdfast.sessions.holds import LOGGED_LOCKS_MAX, LOST_REMEMBERED_MAX, NOT_HELD, Holds, some_of
+from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.holds import (
+    LOGGED_LOCKS_MAX,
+    LOST_REMEMBERED_MAX,
+    NOT_HELD_MESSAGE,
+    HoldRegistry,
+    describe_grants,
+)
 from holdfast.sessions.lease import Lease
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
@@ -27,7 +33,7 @@ class Clock:
         return self.time
 
 
-class Books(Holds):
+class Books(HoldRegistry):
     """With grants that last ten seconds."""
 
     def __init__(self) -> None:
@@ -69,12 +75,12 @@ def test_only_plain_grants_that_are_valid_are_listed() -> None:
     """Those of blocks are given back by their blocks."""
     books = Books()
     plain, block = books.grant("a"), books.grant("b", plain=False)
-    assert books.plain_grants() == [plain]
+    assert books.manual_grants() == [plain]
     assert books.are_manual([plain.token])
     assert not books.are_manual([plain.token, block.token])
     assert books.are_manual([])
     books.clock.time = 10.0
-    assert books.plain_grants() == []
+    assert books.manual_grants() == []
 
 
 class TestWhatIsReleased:
@@ -83,18 +89,20 @@ class TestWhatIsReleased:
         books = Books()
         books.grant("k", holder=OTHER, mode="shared")
         mine = books.grant("k", mode="shared")
-        assert books.plain("k", ME) is mine
-        assert books.to_release("k", ME) is mine
-        assert books.plain("other", ME) is None
+        assert books.find_manual_grant("k", ME) is mine
+        assert books.find_grant_to_release("k", ME) is mine
+        assert books.find_manual_grant("other", ME) is None
 
     def test_that_of_another_one_if_it_is_the_only_one(self) -> None:
         """A lock may be acquired in one thread and released in another. With two it would be a guess."""
         books = Books()
         theirs = books.grant("k", holder=OTHER, mode="shared")
-        assert books.plain("k", ME) is None
-        assert books.to_release("k", ME) is theirs
+        assert books.find_manual_grant("k", ME) is None
+        assert books.find_grant_to_release("k", ME) is theirs
         books.grant("k", holder=OTHER, mode="shared")
-        assert "thread 'other' holds the lock, and the caller's" in str(books.to_release("k", ME))
+        assert "thread 'other' holds the lock, and the caller's" in str(
+            books.find_grant_to_release("k", ME)
+        )
 
     def test_who_asked_itself_releases_nothing_else(self) -> None:
         """Its own request was refused; or it got a token, on whichever thread."""
@@ -102,8 +110,8 @@ class TestWhatIsReleased:
         theirs = books.grant("k", holder=OTHER)
 
         def release(token: int | None) -> Grant | str:
-            ask(books.client, "k").token = token
-            return books.to_release("k", ME)
+            record_acquire(books.client, "k").token = token
+            return books.find_grant_to_release("k", ME)
 
         assert "thread 'other' holds the lock, and the caller's" in str(
             contextvars.copy_context().run(release, None)
@@ -113,16 +121,18 @@ class TestWhatIsReleased:
     def test_a_block_keeps_its_own(self) -> None:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
-        assert "a block of thread 'other' holds the lock" in str(books.to_release("k", ME))
+        assert "a block of thread 'other' holds the lock" in str(
+            books.find_grant_to_release("k", ME)
+        )
         books.grant("l", plain=False)
-        assert "a block of thread 'me' holds the lock" in str(books.to_release("l", ME))
+        assert "a block of thread 'me' holds the lock" in str(books.find_grant_to_release("l", ME))
 
     def test_a_grant_is_released_as_long_as_it_is_here(self) -> None:
         books = Books()
         grant = books.grant("k")
-        assert books.to_release(grant, OTHER) is grant
+        assert books.find_grant_to_release(grant, OTHER) is grant
         books.forget(grant)
-        assert books.to_release(grant, ME) == NOT_HELD
+        assert books.find_grant_to_release(grant, ME) == NOT_HELD_MESSAGE
 
     def test_a_lost_lock_says_why_once(self) -> None:
         """Unless the key was acquired again. So many are remembered, and the oldest are not."""
@@ -131,11 +141,11 @@ class TestWhatIsReleased:
         for grant in lost:
             grant._lose(LossCode.FORCED, f"reason {grant.token}")
             books.forget(grant)
-        assert books.to_release("k0", ME) == NOT_HELD
-        assert books.to_release("k1", ME) == "it was lost: reason 2"
-        assert books.to_release("k1", ME) == NOT_HELD
+        assert books.find_grant_to_release("k0", ME) == NOT_HELD_MESSAGE
+        assert books.find_grant_to_release("k1", ME) == "it was lost: reason 2"
+        assert books.find_grant_to_release("k1", ME) == NOT_HELD_MESSAGE
         books.forget(books.grant("k2"))
-        assert books.to_release("k2", ME) == NOT_HELD
+        assert books.find_grant_to_release("k2", ME) == NOT_HELD_MESSAGE
 
 
 class TestTheSameHolderAgain:
@@ -178,8 +188,8 @@ def test_a_line_of_the_log_names_a_few_locks() -> None:
     """And says how many more there are."""
     books = Books()
     grants = [books.grant(f"k{number}") for number in range(LOGGED_LOCKS_MAX + 1)]
-    assert some_of(grants[:2]) == "'k0' (token 1), 'k1' (token 2)"
-    assert "more" not in some_of(grants[:-1])
-    assert some_of(grants).endswith(
+    assert describe_grants(grants[:2]) == "'k0' (token 1), 'k1' (token 2)"
+    assert "more" not in describe_grants(grants[:-1])
+    assert describe_grants(grants).endswith(
         f"'k{LOGGED_LOCKS_MAX - 1}' (token {LOGGED_LOCKS_MAX}) and 1 more"
     )

@@ -7,12 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.connection.retry import FailureKind, RetryPolicy, next_retry_delay
-from holdfast.sessions.lease import HoldTimeLimit, Lease, LeasePhase, RequestIds, deadline_after
+from holdfast.sessions.lease import (
+    HoldTimeLimit,
+    Lease,
+    LeasePhase,
+    RequestIds,
+    safe_lease_deadline,
+)
 
 
 def test_the_deadline_counts_from_the_send_less_a_margin() -> None:
     """1 % and 10 ms before the cluster may end the session, counted from when the request left."""
-    assert deadline_after(100.0, 10.0) == pytest.approx(100.0 + 9.9 - 0.01)
+    assert safe_lease_deadline(100.0, 10.0) == pytest.approx(100.0 + 9.9 - 0.01)
 
 
 @given(
@@ -27,7 +33,7 @@ def test_no_delay_and_no_small_skew_makes_the_client_believe_too_long(
     """Whenever the cluster applied the request, its end of the session is not before the client's, on clocks within 0.5 %."""
     applied = sent + travel
     cluster_ends = applied + remaining * skew
-    assert deadline_after(sent, remaining) <= cluster_ends
+    assert safe_lease_deadline(sent, remaining) <= cluster_ends
 
 
 def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
@@ -47,7 +53,7 @@ def test_a_late_answer_never_shortens_a_lease() -> None:
     lease.record_renewal(5.0, 10.0)
     deadline = lease.deadline
     lease.record_renewal(3.0, 10.0)
-    lease.seen(1.0, 2.0)
+    lease.extend_deadline(1.0, 2.0)
     assert (lease.deadline, lease.renewed_at) == (deadline, 5.0)
 
 
@@ -117,11 +123,11 @@ def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_sess
     """Any answer that says so does. A renewal also counts as success after failures."""
     lease = Lease.opened(8.0, sent_at=0.0, remaining=8.0)
     lease.renewals_failed = 3
-    lease.seen(2.0, 8.0)
-    assert (lease.deadline, lease.renewed_at) == (deadline_after(2.0, 8.0), 0.0)
+    lease.extend_deadline(2.0, 8.0)
+    assert (lease.deadline, lease.renewed_at) == (safe_lease_deadline(2.0, 8.0), 0.0)
     assert lease.renewals_failed == 3
     lease.record_renewal(4.0, 8.0)
-    assert (lease.deadline, lease.renewed_at) == (deadline_after(4.0, 8.0), 4.0)
+    assert (lease.deadline, lease.renewed_at) == (safe_lease_deadline(4.0, 8.0), 4.0)
     assert lease.renewals_failed == 0
     assert lease.remaining(5.0) == lease.deadline - 5.0
     for at, phase in ((lease.risk_at(), LeasePhase.AT_RISK), (lease.deadline, LeasePhase.ENDED)):

@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
-from holdfast.connection.attempts import Answer
+from holdfast.connection.transport import Response
 from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
 
 
@@ -14,7 +14,7 @@ async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     """Clients that asked again at once would be a storm."""
     failed: list[str] = []
     requester = SimpleNamespace(clock=clock, endpoints=SimpleNamespace(failed=failed.append))
-    answer = Answer({}, 0.0, "n1", "limit_reached")
+    answer = Response({}, 0.0, "n1", "limit_reached")
     trying = asyncio.create_task(fail_over_and_back_off(cast("Any", requester), answer, 10.0))
     await asyncio.sleep(0)
     assert failed == ["n1"]

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.stream_wire import STREAM_PATH
-from holdfast_coordinator.access import EVERYBODY, Right
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Right
 from holdfast_coordinator.http import create_app
 from holdfast_coordinator.http.auth import rights
 
@@ -260,14 +260,14 @@ async def test_the_hash_of_the_state_is_for_administrators(guarded: Caller) -> N
 
 def test_without_access_everybody_may_do_everything():
     for call in rights.ROUTE_ACCESS_RULES:
-        rights.authorize(EVERYBODY, call, ["any key"])
-    assert EVERYBODY.within(Right.READ, "p") == ("p",)
+        rights.authorize(UNRESTRICTED_IDENTITY, call, ["any key"])
+    assert UNRESTRICTED_IDENTITY.permitted_prefixes(Right.READ, "p") == ("p",)
 
 
 def test_a_call_that_nobody_has_described_is_refused_to_everybody():
     """What carries calls by name may be asked for one that is none."""
     with pytest.raises(Problem) as refused:
-        rights.authorize(EVERYBODY, "DELETE /v1/everything")
+        rights.authorize(UNRESTRICTED_IDENTITY, "DELETE /v1/everything")
     assert refused.value.status == 403
 
 

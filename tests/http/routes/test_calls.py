@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from holdfast.table import Acquire, Detached, Passed, Refused, Withdrawn
-from holdfast_coordinator.http import HttpFailure, new_session_id, start_http
+from holdfast_coordinator.http import HttpListenError, new_session_id, start_http
 from holdfast_coordinator.node.types import Unknown
 
 ALICE = "alice-0123456789abcdef"
@@ -396,5 +396,7 @@ async def test_an_answer_that_fits_no_call_is_a_fault_not_a_success(caller, node
 
 async def test_a_port_in_use_is_one_clear_sentence(caller, node):
     """Nothing is left running by the attempt."""
-    with pytest.raises(HttpFailure, match=rf"cannot listen for HTTP on 127.0.0.1:{caller.port}: "):
+    with pytest.raises(
+        HttpListenError, match=rf"cannot listen for HTTP on 127.0.0.1:{caller.port}: "
+    ):
         await start_http(node, "127.0.0.1", caller.port)

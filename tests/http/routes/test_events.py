@@ -16,7 +16,7 @@ from aiohttp.web import StreamResponse
 
 from holdfast.table import Acquire, Limits, Machine, OpenSession, Release
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits import TRAIL_BLOCK_RECORDS
+from holdfast.table.limits import EVENT_BLOCK_RECORDS
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, StreamTimeouts
@@ -230,9 +230,9 @@ async def test_events_that_are_no_longer_kept_are_a_clear_410(serve, make_node):
     limits = Limits(trail_blocks_max=1)
     node = make_node(limits)
     await node.submit(OpenSession(ALICE, 600_000))
-    await _cycles(node, TRAIL_BLOCK_RECORDS)
+    await _cycles(node, EVENT_BLOCK_RECORDS)
     caller = await serve(node, machine_limits=limits)
-    oldest = TRAIL_BLOCK_RECORDS + 1
+    oldest = EVENT_BLOCK_RECORDS + 1
     for query, headers in (({"after": oldest - 2}, {}), ({}, {"Last-Event-ID": str(oldest - 2)})):
         gone = await caller.send("GET", "/v1/events", params=query, headers=headers)
         assert (gone.status, gone.code) == (410, "no_longer_kept")
@@ -252,14 +252,14 @@ async def test_a_watcher_that_was_overtaken_is_told_and_let_go(serve, make_node)
     metrics = Observed()
     caller = await serve(node, machine_limits=limits, metrics=metrics)
     await _cycle(node)
-    await _cycles(ahead, TRAIL_BLOCK_RECORDS)
+    await _cycles(ahead, EVENT_BLOCK_RECORDS)
     async with watching(caller) as watch:
         await watch.next()
         node.machine = Machine.restore(ahead.machine.snapshot(), limits)
         node.tell()
         gone = await watch.next()
         assert (gone.kind, gone.data["reason"]) == ("gone", "no_longer_kept")
-        assert gone.data["first_revision"] == TRAIL_BLOCK_RECORDS + 1
+        assert gone.data["first_revision"] == EVENT_BLOCK_RECORDS + 1
         assert await watch.next() is None
     assert metrics.ended == ["no_longer_kept"]
     assert metrics.watchers == 0
@@ -317,7 +317,7 @@ async def test_many_watchers_are_all_woken_although_a_turn_of_the_loop_wakes_onl
 
 async def test_a_crowd_that_is_far_behind_is_read_to_one_at_a_time(caller, node, monkeypatch):
     """Blocks that have been packed take a moment each to read: one in a turn of the loop. Nobody is forgotten."""
-    await _cycles(node, 2 * TRAIL_BLOCK_RECORDS)
+    await _cycles(node, 2 * EVENT_BLOCK_RECORDS)
     last = node.machine.event_log.last_revision
     turn, reads = 0, Counter()
     read = EventLog.read
@@ -493,7 +493,7 @@ async def test_a_fault_of_ours_ends_the_stream_in_the_middle_and_is_logged(
     def broken(*_: object) -> None:
         raise KeyError(text)
 
-    monkeypatch.setattr("holdfast_coordinator.http.routes.events.events_under", broken)
+    monkeypatch.setattr("holdfast_coordinator.http.routes.events.filter_events_by_prefix", broken)
     async with watching(caller) as watch:
         await watch.next()
         with structlog.testing.capture_logs() as logs:

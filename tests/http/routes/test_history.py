@@ -12,8 +12,8 @@ import pytest
 
 from holdfast.protocol.export import export
 from holdfast.table import Limits, Refused
-from holdfast.table.event_log import GENESIS
-from holdfast.table.limits import TRAIL_BLOCK_RECORDS
+from holdfast.table.event_log import GENESIS_HASH
+from holdfast.table.limits import EVENT_BLOCK_RECORDS
 from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 
@@ -103,7 +103,7 @@ async def test_a_history_is_paged_and_bounded_by_the_time_of_day(worker, node):
 
 async def test_a_long_search_lets_others_in(worker, node, monkeypatch):
     """And finds the same, also what comes after the step in which nothing matched."""
-    monkeypatch.setattr("holdfast.table.event_log.TRAIL_BLOCK_RECORDS", 4)
+    monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 4)
     monkeypatch.setattr("holdfast.protocol.history_search.BLOCKS_PER_STEP", 1)
     for token in range(1, 11):
         node.wall_ms = token * 1_000
@@ -121,17 +121,17 @@ async def test_what_was_dropped_from_the_trail_is_said_to_be(serve, make_node):
     limits = Limits(trail_blocks_max=1)
     caller = await serve(make_node(limits), machine_limits=limits)
     await caller.open(ALICE, 600_000)
-    for token in range(1, TRAIL_BLOCK_RECORDS + 2):
+    for token in range(1, EVENT_BLOCK_RECORDS + 2):
         await _cycle(caller, "k", token)
     page = (await caller.get("/v1/history", key="k", limit=1)).body
-    assert page["first_revision"] == page["records"][0]["revision"] == TRAIL_BLOCK_RECORDS + 1
+    assert page["first_revision"] == page["records"][0]["revision"] == EVENT_BLOCK_RECORDS + 1
     gone = await caller.get("/v1/history/export", after=1)
     assert (gone.status, gone.code) == (410, "no_longer_kept")
-    assert gone.body["first_revision"] == TRAIL_BLOCK_RECORDS + 1
+    assert gone.body["first_revision"] == EVENT_BLOCK_RECORDS + 1
     lines = _lines((await caller.get("/v1/history/export")).raw)
-    assert lines[0]["first_revision"] == TRAIL_BLOCK_RECORDS + 1
-    assert lines[1]["before"] != GENESIS.hex()
-    assert _check(lines) == TRAIL_BLOCK_RECORDS + 2
+    assert lines[0]["first_revision"] == EVENT_BLOCK_RECORDS + 1
+    assert lines[1]["before"] != GENESIS_HASH.hex()
+    assert _check(lines) == EVENT_BLOCK_RECORDS + 2
 
 
 # -- the export ------------------------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ async def _many(caller: Caller, node: FakeNode) -> None:
     await caller.acquire("f", session=ALICE)
     await caller.post("/v1/locks/force-release", {"key": "f", **BY_OPS})
     await caller.post("/v1/locks/resolve", {"key": "f", "token": 2, **BY_OPS})
-    for token in range(4, TRAIL_BLOCK_RECORDS + 4):
+    for token in range(4, EVENT_BLOCK_RECORDS + 4):
         await _cycle(caller, f"k/{token}", token)
 
 
@@ -199,7 +199,7 @@ async def test_an_export_can_be_checked_without_the_cluster(worker, node):
     lines = _lines(reply.raw)
     event_log = node.machine.event_log
     assert lines[0]["cluster"] == "test"
-    assert lines[1]["before"] == GENESIS.hex()
+    assert lines[1]["before"] == GENESIS_HASH.hex()
     assert _check(lines) == lines[0]["last_revision"] == event_log.last_revision
     assert [line["hash"] for line in lines if line.get("line") == "block"] == [
         block.hash.hex() for block in event_log.blocks
@@ -218,14 +218,14 @@ async def test_an_export_continues_another_one(worker, node):
     await _cycle(worker, "k", 1)
     first = _lines((await worker.get("/v1/history/export")).raw)
     assert _check(first) == 2
-    for token in range(2, TRAIL_BLOCK_RECORDS + 1):
+    for token in range(2, EVENT_BLOCK_RECORDS + 1):
         await _cycle(worker, "k", token)
     whole = _lines((await worker.get("/v1/history/export")).raw)
-    second = _lines((await worker.get("/v1/history/export", after=TRAIL_BLOCK_RECORDS)).raw)
-    assert second[0]["first_revision"] == TRAIL_BLOCK_RECORDS + 1
+    second = _lines((await worker.get("/v1/history/export", after=EVENT_BLOCK_RECORDS)).raw)
+    assert second[0]["first_revision"] == EVENT_BLOCK_RECORDS + 1
     assert second[1]["before"] == whole[1]["hash"]
-    assert _check(second) == TRAIL_BLOCK_RECORDS
-    nothing = _lines((await worker.get("/v1/history/export", after=2 * TRAIL_BLOCK_RECORDS)).raw)
+    assert _check(second) == EVENT_BLOCK_RECORDS
+    nothing = _lines((await worker.get("/v1/history/export", after=2 * EVENT_BLOCK_RECORDS)).raw)
     assert [line["line"] for line in nothing] == ["trail", "open", "end"]
     assert _check(nothing) == 0
 
@@ -237,7 +237,7 @@ async def test_what_is_dropped_while_somebody_reads_an_export_is_sent_all_the_sa
     data = next(pieces)
     last = node.machine.event_log.last_revision
     node.machine.event_log.blocks_max = 1
-    for token in range(TRAIL_BLOCK_RECORDS + 4, 2 * TRAIL_BLOCK_RECORDS + 8):
+    for token in range(EVENT_BLOCK_RECORDS + 4, 2 * EVENT_BLOCK_RECORDS + 8):
         await _cycle(worker, "k", token)
     assert node.machine.event_log.first_revision > last
     assert _check(_lines(data + b"".join(pieces))) == last

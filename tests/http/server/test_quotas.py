@@ -8,9 +8,9 @@ import pytest
 
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits, Quota
-from holdfast_coordinator.config import Rate
+from holdfast_coordinator.config import TenantRateLimit
 from holdfast_coordinator.http import Metrics
-from holdfast_coordinator.http.server.rate_limits import Rates
+from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
 ALICE = "alice-0123456789abcdef"
 
@@ -30,7 +30,7 @@ def clock() -> Clock:
     return Clock()
 
 
-def _refused(rates: Rates, *keys: str, owner: str | None = None) -> Problem | None:
+def _refused(rates: RateLimiter, *keys: str, owner: str | None = None) -> Problem | None:
     try:
         rates.consume_token(keys, owner)
     except Problem as problem:
@@ -40,7 +40,7 @@ def _refused(rates: Rates, *keys: str, owner: str | None = None) -> Problem | No
 
 def test_a_second_may_come_at_once_and_then_one_at_a_time(clock):
     """A crowd that starts together is let in; who floods is told when there will be room."""
-    rates = Rates([Rate("pay/", None, 4)], clock)
+    rates = RateLimiter([TenantRateLimit("pay/", None, 4)], clock)
     assert [_refused(rates, "pay/1") for _ in range(4)] == [None] * 4
     refused = _refused(rates, "pay/2")
     assert refused is not None
@@ -59,7 +59,9 @@ def test_a_second_may_come_at_once_and_then_one_at_a_time(clock):
 
 def test_a_rate_concerns_its_tenant_and_no_other(clock):
     """By prefix of any of the keys, or by owner; a refusal takes nothing from the other buckets that it would have counted for."""
-    rates = Rates([Rate(None, "batch", 1), Rate("pay/", None, 1)], clock)
+    rates = RateLimiter(
+        [TenantRateLimit(None, "batch", 1), TenantRateLimit("pay/", None, 1)], clock
+    )
     assert _refused(rates, "other") is None
     assert _refused(rates, "a", "pay/1", owner="web") is None
     by_prefix = _refused(rates, "a", "pay/1", owner="batch")
@@ -72,14 +74,14 @@ def test_a_rate_concerns_its_tenant_and_no_other(clock):
 
 
 def test_without_a_rate_nothing_is_asked(clock):
-    assert not Rates([], clock)
-    assert Rates([Rate("p", None, 1)], clock)
+    assert not RateLimiter([], clock)
+    assert RateLimiter([TenantRateLimit("p", None, 1)], clock)
 
 
 async def test_what_comes_too_often_is_refused_before_the_cluster_hears_of_it(serve, node, clock):
     """With the limit's name and when to come again; other tenants notice nothing."""
     metrics = Metrics(clock)
-    caller = await serve(node, rates=[Rate("pay/", None, 2)], metrics=metrics)
+    caller = await serve(node, rates=[TenantRateLimit("pay/", None, 2)], metrics=metrics)
     assert [(await caller.acquire(f"pay/{n}")).status for n in range(2)] == [200, 200]
     before, heard = node.machine.state_hash(), len(node.submitted)
     refused = await caller.acquire("pay/2")
@@ -96,7 +98,7 @@ async def test_what_comes_too_often_is_refused_before_the_cluster_hears_of_it(se
 async def test_metrics_name_no_tenant(serve, make_node, clock):
     """Neither prefixes nor owners are in metrics: a quota has a number there, or the name that the operator gave."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=0), Quota(owner="batch", sessions=0)))
-    rates = [Rate("slow/", None, 1)]
+    rates = [TenantRateLimit("slow/", None, 1)]
     for labels, expected in (
         ({}, ("1", "2", "3")),
         ({"pay/": "gold", "owner batch": "2", "slow/": "3"}, ("gold", "2", "3")),
@@ -118,7 +120,7 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
 async def test_who_asks_again_is_not_asking_once_more(serve, node, clock):
     """time 0: the answer to a request is lost, or its wait goes on. time 1: it is asked again under the same id. A refusal now
     would look like the outcome of the request, and might cost it its place in the queue."""
-    caller = await serve(node, rates=[Rate(None, "batch", 2)], metrics=Metrics(clock))
+    caller = await serve(node, rates=[TenantRateLimit(None, "batch", 2)], metrics=Metrics(clock))
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 60_000, "owner": "batch"})
     assert (await caller.acquire("k", session=ALICE, request_id=1)).body["token"] == 1
     waiting = [asyncio.create_task(caller.acquire("k", session=ALICE, request_id=2, wait_ms=9_000))]

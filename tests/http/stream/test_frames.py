@@ -28,4 +28,4 @@ def test_an_entry_has_every_field_of_its_request_body(entry, route):
 
 def test_an_invalid_token_is_rejected():
     with pytest.raises(Problem, match="token"):
-        frames.operation_of(frames.ReleaseEntry(1, "s" * 32, 0), Limits())
+        frames.build_operation(frames.ReleaseEntry(1, "s" * 32, 0), Limits())

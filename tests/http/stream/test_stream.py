@@ -13,7 +13,7 @@ import pytest
 from holdfast.connection import stream_frames
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table.outcomes import Withdrawn
-from holdfast_coordinator.config import Rate
+from holdfast_coordinator.config import TenantRateLimit
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import connection, endpoint
@@ -171,7 +171,7 @@ async def test_a_refusal_is_the_problem_of_the_plain_call(caller, peer, path, bo
     held = {"session": SESSION, "request_id": 100}
     assert (await caller.acquire("held", **held)).status == 200
     plain = await caller.post(path, body)
-    entry = stream_frames.entry_of(build_request(path, body))
+    entry = stream_frames.encode_request(build_request(path, body))
     assert entry is not None
     entry[1] = 5
     await peer.say([numbers.RENEW, 4, SESSION], entry)
@@ -584,7 +584,9 @@ async def test_a_page_of_another_origin_may_not_connect(caller):
 
 async def test_rates_hold_on_the_stream_too(node, serve):
     """A quota's rate is asked for each new acquire, and not for its repeats."""
-    caller = await serve(node, rates=[Rate("k", None, 1)], metrics=Metrics(lambda: 1_000.0))
+    caller = await serve(
+        node, rates=[TenantRateLimit("k", None, 1)], metrics=Metrics(lambda: 1_000.0)
+    )
     async with connected(caller) as peer:
         await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
         assert (await peer.ask(*acquire(2, SESSION, 1, "k1")))[0] == numbers.ACQUIRE

@@ -14,7 +14,7 @@ import msgpack
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message, decode, encode
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
-from holdfast_coordinator.raft.snapshot.compactor import Job, compact
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, compact
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -127,12 +127,12 @@ class Life:
         for _ in range(20):
             self.clock.now += 1
             self.kernel.tick()
-            self.kernel.release(lambda _peer, _messages: None)
+            self.kernel.sync_and_send(lambda _peer, _messages: None)
 
-    def job(self, output: str | None = None) -> Job:
+    def job(self, output: str | None = None) -> SnapshotJob:
         index = min(self.kernel.applied_index, self.journal.durable_index)
         newest = self.store.newest
-        return Job(
+        return SnapshotJob(
             data_dir=str(PATH),
             directory_id=self.directory.id,
             cluster=CLUSTER,
@@ -150,7 +150,7 @@ class Life:
         self.commit_temporary(job, info, keep)
         return info
 
-    def commit_temporary(self, job: Job, info: SnapshotInfo, keep: int = KEEP) -> None:
+    def commit_temporary(self, job: SnapshotJob, info: SnapshotInfo, keep: int = KEEP) -> None:
         self.store.commit_temporary(job.output, info)
         config = CompactionConfig(command=(), keep_entries=keep)
         trim_journal(self.kernel, self.journal, info.index, config)

@@ -18,7 +18,7 @@ from holdfast.table import Limits, Machine, encode_entry
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import admission_command
+from holdfast_coordinator.raft.core.messages import encode_admission_entry
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
@@ -26,14 +26,18 @@ from holdfast_coordinator.raft.snapshot.compaction import (
     first_retained_index,
     is_snapshot_due,
 )
-from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE, Job, compact
+from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE, SnapshotJob, compact
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore, describe
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotInfo,
+    SnapshotStore,
+    describe_snapshot,
+)
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import Step
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation
 
 OWN = b"\x10"
 
@@ -71,7 +75,7 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             machine.apply(entry)
             journal.add(OWN + encode_entry(entry), len(journal) + 1, 1)
         journal.sync()
-        job = Job(
+        job = SnapshotJob(
             data_dir=str(directory.path),
             directory_id=directory.id,
             cluster="c",
@@ -79,11 +83,13 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             index=len(journal),
             term=1,
             output=store.new_temporary_name(len(journal)),
-            parameters=machine_compaction.parameters(limits),
+            parameters=machine_compaction.job_parameters(limits),
         )
         if round_ == 2:  # once as the node does it: in a process, over pipes
             ended = subprocess.Popen(  # noqa: S603 - our own interpreter
-                machine_compaction.command(), stdin=subprocess.PIPE, stdout=subprocess.PIPE
+                machine_compaction.subprocess_command(),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
             )
             with ended:
                 assert ended.stdin
@@ -95,7 +101,7 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             digest = bytes.fromhex(said["digest"])
             made = SnapshotInfo(said["index"], said["term"], said["length"], digest)
         else:
-            made = compact(directory.files, job, machine_compaction.Replayer)
+            made = compact(directory.files, job, machine_compaction.LockTableReplayer)
         store.commit_temporary(job.output, made)
         payload = store.load(made.index)[1]
         assert Machine.restore(payload, limits).state_hash() == machine.state_hash()
@@ -116,7 +122,7 @@ def test_the_journal_may_be_written_while_it_is_read() -> None:
     committed = [item for item in journal if 3 < item[1] <= 6]
     found = 0
 
-    def read(_step: Step) -> None:
+    def read(_step: DiskOperation) -> None:
         nonlocal found
         entries = read_committed(
             life.directory.files,
@@ -301,8 +307,8 @@ async def test_the_node_starts_the_process_uses_the_result_and_cuts_its_journal(
     compactor = life.compactor(list_process, after_entries=30)
     told: list[float] = []
     compactor.stats.observer = told.append
-    compactor.consider()
-    taken = asyncio.ensure_future(compactor.take_now())
+    compactor.start_if_due()
+    taken = asyncio.ensure_future(compactor.take_snapshot_now())
     await asyncio.sleep(0)
     life.propose(*words(5, 40))  # while the process is at work
     info = await taken
@@ -314,10 +320,10 @@ async def test_the_node_starts_the_process_uses_the_result_and_cuts_its_journal(
     assert told == [compactor.stats.last_seconds]
     assert compactor.stats.last_bytes == info.length
     assert len(life.names) == 1
-    assert await compactor.take_now() is not None, (
+    assert await compactor.take_snapshot_now() is not None, (
         "the entries behind it are a reason if somebody asks"
     )
-    assert await compactor.take_now() is None, "there is nothing new"
+    assert await compactor.take_snapshot_now() is None, "there is nothing new"
     before = life.host.state
     life.close()
     again = real()
@@ -333,13 +339,13 @@ async def test_a_process_that_fails_costs_only_a_line_in_the_log(
     life.propose(*words(40))
     for code in ("raise SystemExit('no luck')", "print('nonsense')", 'print(\'{"error": "bad"}\')'):
         compactor = life.compactor((sys.executable, "-c", code), after_entries=1)
-        assert await compactor.take_now() is None
-        compactor.consider()
+        assert await compactor.take_snapshot_now() is None
+        compactor.start_if_due()
         assert compactor._task is None
         assert compactor.stats.failed == 1
     assert "no luck" in caplog.text
     missing = life.compactor(("/no/such/program",))
-    assert await missing.take_now() is None
+    assert await missing.take_snapshot_now() is None
     assert (life.failures, life.names, life.journal[0][1]) == ([], [], 1)
 
 
@@ -349,7 +355,7 @@ async def test_a_node_that_stops_ends_the_process(real: Any) -> None:
     compactor = life.compactor(
         (sys.executable, "-c", "import time; time.sleep(60)"), after_entries=1
     )
-    compactor.consider()
+    compactor.start_if_due()
     while compactor._process is None:  # noqa: ASYNC110 - another thread starts it
         await asyncio.sleep(0)
     await compactor.stop()
@@ -363,11 +369,11 @@ async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
     life = real()
     life.propose(*words(10))
     compactor = life.compactor(list_process, after_entries=1)
-    taken = asyncio.ensure_future(compactor.take_now())
+    taken = asyncio.ensure_future(compactor.take_snapshot_now())
     await asyncio.sleep(0)
     payload = json.dumps([[90, 1, "later"]]).encode()
     receiver = SnapshotReceiver(life.store)
-    receiver.accept_offer(describe(90, 1, payload))
+    receiver.accept_offer(describe_snapshot(90, 1, payload))
     receiver.receive_chunk(90, 0, payload)
     life.kernel._installer.begin(receiver.finish_if_complete(), "n2", 1)
     life.propose()
@@ -389,7 +395,7 @@ def test_d23_the_process_ends_with_its_parent(real: Any, list_process: tuple[str
         list_process, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
     )
     assert process.stdin
-    job = Job(**{**asdict(life.job()), "data_dir": str(life.directory.path)})
+    job = SnapshotJob(**{**asdict(life.job()), "data_dir": str(life.directory.path)})
     process.stdin.write(job.to_json().encode() + b"\n")
     process.stdin.flush()
     process.stdin.close()
@@ -401,7 +407,7 @@ def test_entries_that_are_not_the_hosts_are_passed_over_and_unknown_ones_are_not
     """A new leader's NO_OP and an admission change nothing in the host's state."""
     life = Life(MemoryDisk())
     life.propose(b"one")
-    life.kernel._raft.append_command(admission_command("n9", "5a" * 16))
+    life.kernel._raft.append_command(encode_admission_entry("n9", "5a" * 16))
     life.propose(b"two")
     info = life.take_snapshot()
     assert life.store.load(info.index)[1] == life.host.snapshot()

@@ -13,7 +13,7 @@ import pytest
 from snapshot_lives import Life, Nodes
 
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.testing.memory_disk import Effect, MemoryDisk, Step, Write
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, Effect, MemoryDisk, Write
 
 STEPS_MAX = 150
 """Steps of disks until the next cut; a proposal costs two on each node, and a start ten or more."""
@@ -52,7 +52,7 @@ class Unreliable(Nodes):
         )
         return self.lives[name].kernel
 
-    def _count(self, name: str, _step: Step) -> None:
+    def _count(self, name: str, _step: DiskOperation) -> None:
         self.steps_left -= 1
         if self.steps_left <= 0:
             raise PowerCut(name)

@@ -20,13 +20,13 @@ from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compactor import compact
 from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
-    Header,
+    SnapshotHeader,
     decode_header,
-    describe,
+    describe_snapshot,
     encode_header,
     file_name,
 )
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
 
 WORDS = [b"%d" % number * 20 for number in range(12)]
 
@@ -60,7 +60,7 @@ def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
     steps: set[str] = set()
     tried = 0
 
-    def crash(step: Step) -> None:
+    def crash(step: DiskOperation) -> None:
         nonlocal tried
         steps.add(f"{step.call} {'journal' if 'journal' in step.name else 'snapshot'}")
         for left in (*life.disk.power_cuts(stride=150), life.disk.after_kill()):
@@ -116,7 +116,7 @@ class Followed:
 
     def say(self) -> list[Message]:
         said: list[Message] = []
-        self.life.kernel.release(lambda _peer, messages: said.extend(messages))
+        self.life.kernel.sync_and_send(lambda _peer, messages: said.extend(messages))
         return said
 
     def follow(self) -> None:
@@ -127,7 +127,7 @@ class Followed:
         self.say()
 
     def install(self) -> list[Message]:
-        info = describe(50, 2, self.PAYLOAD)
+        info = describe_snapshot(50, 2, self.PAYLOAD)
         kernel = self.life.kernel
         kernel.receive("n3", SnapshotOffer(2, 1, 50, 2, info.length, info.digest))
         self.say()
@@ -162,7 +162,7 @@ def test_a_crash_at_any_step_of_an_installation_leaves_the_old_or_the_new_one_wh
         assert found.journal.getCurrentTerm() >= 1
         tried += 1
 
-    def crash(_step: Step) -> None:
+    def crash(_step: DiskOperation) -> None:
         for left in (*disk.power_cuts(stride=150), disk.after_kill()):
             check(left)
 
@@ -182,7 +182,7 @@ def test_a_crash_in_the_recovery_from_a_crash_is_recovered_from() -> None:
     node.follow()
     stopped: list[MemoryDisk] = []
 
-    def stop(step: Step) -> None:
+    def stop(step: DiskOperation) -> None:
         if step.call == "write" and "journal" in step.name and node.life.names:
             stopped.append(node.life.disk.after_power_cut())
 
@@ -191,7 +191,7 @@ def test_a_crash_in_the_recovery_from_a_crash_is_recovered_from() -> None:
     disk = stopped[-1]
     starts = 0
 
-    def power_cut(_step: Step) -> None:
+    def power_cut(_step: DiskOperation) -> None:
         nonlocal starts
         for left in disk.power_cuts(stride=40):
             assert Life(left, peers=("n2", "n3")).kernel.last_index == 50
@@ -298,7 +298,7 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
     life.take_snapshot()
     data = life.disk.contents(PATH, life.names[0])
     info = decode_header(data).info
-    foreign = encode_header(Header(info, "other", installed=False)) + data[HEADER_BYTES:]
+    foreign = encode_header(SnapshotHeader(info, "other", installed=False)) + data[HEADER_BYTES:]
     life.disk.damage(PATH, life.names[0], foreign)
     with pytest.raises(SnapshotError, match="belongs to cluster other"):
         alone(life.disk.after_power_cut())

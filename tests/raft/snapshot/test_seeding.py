@@ -11,17 +11,17 @@ from snapshot_lives import ListHost, through_the_codec
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.membership.peers import ACCEPTED, OTHER_LIMITS, PeerBook
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, LIMITS_MISMATCH, PeerRegistry
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.seeding import Seed, seed_all
+from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_directories
 from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Step
+from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
 
 NEW = "c#1"
 STATE = [[7, 3, "old"]]
-SEED = Seed(NEW, 9, 4, json.dumps(STATE).encode())
+SEED = InitialState(NEW, 9, 4, json.dumps(STATE).encode())
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
 
@@ -41,7 +41,7 @@ class Founding(Cluster):
     ) -> None:
         self.disks = disks
         self.members = members or names
-        self.books: dict[str, PeerBook] = {}
+        self.books: dict[str, PeerRegistry] = {}
         self.hosts: dict[str, ListHost] = {}
         self.random = random.Random(0)  # noqa: S311 - a seeded run
         self.verdicts: set[str] = set()
@@ -51,7 +51,7 @@ class Founding(Cluster):
         directory = DataDirectory.open(place(name), cluster=NEW, node=name, disk=self.disks[name])
         files = directory.files
         self.hosts[name] = ListHost()
-        self.books[name] = PeerBook.open(
+        self.books[name] = PeerRegistry.open(
             files, node=name, directory=directory.id, members=self.members, bootstrap=False
         )
         return Kernel(
@@ -68,12 +68,12 @@ class Founding(Cluster):
         if not {one, other} <= self.nodes.keys():
             return
         books = self.books[one], self.books[other]
-        told = books[0].introduce(), books[1].introduce()
-        verdicts = books[0].judge(other, told[1]), books[1].judge(one, told[0])
+        told = books[0].build_introduction(), books[1].build_introduction()
+        verdicts = books[0].check_peer(other, told[1]), books[1].check_peer(one, told[0])
         self.verdicts |= {verdict.code for verdict in verdicts}
         if {verdict.code for verdict in verdicts} == {ACCEPTED}:
-            books[0].met(other, told[1], verdicts[1])
-            books[1].met(one, told[0], verdicts[0])
+            books[0].on_peer_accepted(other, told[1], verdicts[1])
+            books[1].on_peer_accepted(one, told[0], verdicts[0])
             super()._connect(one, other)
 
     def kernel(self, name: str) -> Kernel:
@@ -90,11 +90,11 @@ class Founding(Cluster):
         return self.leader() or ""
 
 
-def seeded(names: tuple[str, ...] = THREE, seed: Seed = SEED) -> dict[str, MemoryDisk]:
+def seeded(names: tuple[str, ...] = THREE, seed: InitialState = SEED) -> dict[str, MemoryDisk]:
     """As if each were restored on its own machine."""
     disks = {name: MemoryDisk() for name in names}
     for name in names:
-        seed_all(seed, {name: place(name)}, names, disk=disks[name])
+        seed_data_directories(seed, {name: place(name)}, names, disk=disks[name])
     return disks
 
 
@@ -131,13 +131,13 @@ def test_nobody_leads_before_all_have_met() -> None:
 def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
     """From another backup, or with other options, at the same index and term: one log on two states would be two clusters."""
     disks = seeded()
-    other = Seed(SEED.cluster, SEED.index, SEED.term, b"[]")
+    other = InitialState(SEED.cluster, SEED.index, SEED.term, b"[]")
     disks["n3"] = MemoryDisk()
-    seed_all(other, {"n3": place("n3")}, THREE, disk=disks["n3"])
+    seed_data_directories(other, {"n3": place("n3")}, THREE, disk=disks["n3"])
     cluster = Founding(THREE, disks)
     cluster.run_for(10)
     assert cluster.leader() is None
-    assert OTHER_LIMITS in cluster.verdicts
+    assert LIMITS_MISMATCH in cluster.verdicts
     assert not cluster.books["n1"].is_complete
 
 
@@ -156,13 +156,13 @@ def test_a_node_that_has_met_all_is_met_by_one_that_has_not_heard_of_it() -> Non
     assert cluster.hosts["n2"].state == cluster.hosts["n1"].state
 
 
-def restored_again(seed: Seed) -> Founding:
+def restored_again(seed: InitialState) -> Founding:
     """n3 loses its disk after the cluster was founded, and is restored alone instead of coming back empty."""
     cluster = Founding(THREE, seeded())
     cluster.elect()
     cluster.crash("n3")
     cluster.disks["n3"] = MemoryDisk()
-    seed_all(seed, {"n3": place("n3")}, THREE, disk=cluster.disks["n3"])
+    seed_data_directories(seed, {"n3": place("n3")}, THREE, disk=cluster.disks["n3"])
     cluster.start("n3")
     cluster.run_for(1)
     assert ("n1", "n3") not in cluster._links, "it has forgotten what it acknowledged"
@@ -190,7 +190,7 @@ def test_a_node_that_was_restored_again_is_admitted_like_an_empty_one() -> None:
 
 def test_an_empty_node_gets_the_state_of_a_cluster_that_began_with_entry_1() -> None:
     """As after a restore without a backup. An empty journal has an entry 1 of its own."""
-    cluster = Founding(THREE, seeded(seed=Seed(NEW, 1, 1, b'[[1, 1, "old"]]')))
+    cluster = Founding(THREE, seeded(seed=InitialState(NEW, 1, 1, b'[[1, 1, "old"]]')))
     cluster.elect()
     cluster.crash("n3")
     cluster.disks["n3"] = MemoryDisk()
@@ -201,8 +201,8 @@ def test_an_empty_node_gets_the_state_of_a_cluster_that_began_with_entry_1() -> 
 
 def test_a_node_that_was_restored_again_in_another_way_cannot_be_admitted() -> None:
     """Its log would fit, and its state would not."""
-    cluster = restored_again(Seed(SEED.cluster, SEED.index, SEED.term, b"[]"))
-    assert OTHER_LIMITS in cluster.verdicts
+    cluster = restored_again(InitialState(SEED.cluster, SEED.index, SEED.term, b"[]"))
+    assert LIMITS_MISMATCH in cluster.verdicts
     assert cluster.books["n1"].refused == cluster.books["n2"].refused == {}
 
 
@@ -220,7 +220,7 @@ def test_a_directory_that_is_not_empty_is_refused_and_no_other_is_touched() -> N
     disk = MemoryDisk()
     DataDirectory.open(place("n2"), cluster="c", node="n2", disk=disk).close()
     with pytest.raises(EngineFailure, match=r"data directory /data/n2 is not empty \(boot\)"):
-        seed_all(SEED, {"n1": place("n1"), "n2": place("n2")}, THREE, disk=disk)
+        seed_data_directories(SEED, {"n1": place("n1"), "n2": place("n2")}, THREE, disk=disk)
     assert set(disk.directory(place("n1")).names()) <= {"lock"}
 
 
@@ -228,7 +228,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     """On a real disk, where the lock of another process counts."""
     running = DataDirectory.open(tmp_path, cluster="c", node="n1")
     with pytest.raises(EngineFailure, match="in use by a running node"):
-        seed_all(SEED, {"n1": tmp_path}, THREE)
+        seed_data_directories(SEED, {"n1": tmp_path}, THREE)
     running.close()
 
 
@@ -241,7 +241,7 @@ def interrupted(steps: int) -> MemoryDisk | None:
     disk = MemoryDisk()
     left = steps
 
-    def count(_step: Step) -> None:
+    def count(_step: DiskOperation) -> None:
         nonlocal left
         left -= 1
         if left == 0:
@@ -249,7 +249,7 @@ def interrupted(steps: int) -> MemoryDisk | None:
 
     disk.before = count
     try:
-        seed_all(SEED, {"n1": place("n1")}, ("n1",), disk=disk)
+        seed_data_directories(SEED, {"n1": place("n1")}, ("n1",), disk=disk)
     except Killed:
         return disk.after_power_cut()
     return None

@@ -13,13 +13,13 @@ from holdfast_coordinator.raft.core.messages import (
     Ack,
     Append,
     Message,
-    SnapshotAnswer,
     SnapshotChunk,
     SnapshotOffer,
+    SnapshotResponse,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot import compaction, snapshot_transfer
-from holdfast_coordinator.raft.snapshot.snapshots import describe
+from holdfast_coordinator.raft.snapshot.snapshots import describe_snapshot
 from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PIECE = 64
@@ -182,7 +182,7 @@ def test_pieces_that_are_missing_or_wrong_cost_time_and_nothing_else(how: str, s
 def test_pieces_out_of_order_are_dropped_and_asked_for_again() -> None:
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
-    nodes.cluster.hold(leader, away)
+    nodes.cluster.pause_link(leader, away)
     link = nodes.cluster._links[(leader, away)]
     shuffled = 0
     for _ in range(200):
@@ -197,7 +197,7 @@ def test_pieces_out_of_order_are_dropped_and_asked_for_again() -> None:
         if nodes.lives[away].host.restored:
             break
     assert shuffled > 2
-    nodes.cluster.let_go(leader, away)
+    nodes.cluster.resume_link(leader, away)
     nodes.settle(*nodes.names)
     assert_equal(nodes)
     assert nodes.lives[away].kernel.stats.dropped["piece of a snapshot out of order"] > 0
@@ -237,7 +237,7 @@ def test_a_newer_snapshot_takes_the_place_of_the_one_that_is_on_its_way(
     )
     first = nodes.lives[leader].store.newest
     others = [name for name in nodes.names if name != away]
-    nodes.cluster.hold(leader, away)
+    nodes.cluster.pause_link(leader, away)
     for number in range(20):
         nodes.propose(leader, b"more %d" % number)
         nodes.cluster.run_for(0.01)
@@ -245,7 +245,7 @@ def test_a_newer_snapshot_takes_the_place_of_the_one_that_is_on_its_way(
     nodes.lives[leader].take_snapshot()
     assert nodes.lives[leader].names == [f"snapshot-{nodes.lives[leader].store.newest.index:020d}"]
     nodes.cluster.run_for(0.2)  # the next heartbeat looks again
-    nodes.cluster.let_go(leader, away)
+    nodes.cluster.resume_link(leader, away)
     nodes.settle(*nodes.names)
     assert_equal(nodes)
     assert first.index not in nodes.lives[away].host.restored
@@ -263,7 +263,7 @@ def follower(disk: MemoryDisk | None = None) -> Life:
 
 def say(life: Life) -> list[Message]:
     said: list[Message] = []
-    life.kernel.release(lambda _peer, messages: said.extend(messages))
+    life.kernel.sync_and_send(lambda _peer, messages: said.extend(messages))
     return said
 
 
@@ -277,7 +277,7 @@ PAYLOAD = b'[[50, 1, "state"]]'
 def offer(
     index: int = 50, *, term: int = 1, stamp: int = 1, payload: bytes = PAYLOAD
 ) -> SnapshotOffer:
-    info = describe(index, term, payload)
+    info = describe_snapshot(index, term, payload)
     return SnapshotOffer(term, stamp, index, info.term, info.length, info.digest)
 
 
@@ -300,7 +300,7 @@ def test_a_log_that_contradicts_the_snapshot_is_replaced_and_a_term_is_needed_fo
     life.kernel.tick()
     say(life)
     life.kernel.receive("n3", offer(50, term=2))
-    assert say(life)[-1] == SnapshotAnswer(2, 1, 50, 0, False)
+    assert say(life)[-1] == SnapshotResponse(2, 1, 50, 0, False)
     life.kernel.receive("n3", SnapshotChunk(2, 2, 50, 0, PAYLOAD))
     life.read_snapshot()
     assert say(life)[-1] == Ack(2, 51, True, False, 2)
@@ -316,7 +316,7 @@ def test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged() -> Non
     life = follower()
     life.kernel.receive("n2", offer())
     life.kernel.receive("n2", SnapshotChunk(1, 2, 50, 0, bytes(len(PAYLOAD))))
-    assert SnapshotAnswer(1, 2, 50, 0, True) in say(life)
+    assert SnapshotResponse(1, 2, 50, 0, True) in say(life)
     assert (life.kernel.last_index, life.host.restored, life.names) == (1, [], [])
     life.kernel.receive("n2", offer(stamp=3))
     life.kernel.receive("n2", SnapshotChunk(1, 4, 50, 0, PAYLOAD))
@@ -353,7 +353,7 @@ def test_while_its_host_reads_a_node_answers_its_leader_and_asks_for_nothing_aga
     life = reading()
     assert life.kernel.next_deadline() == 0.0
     life.kernel.receive("n2", offer(stamp=4))
-    assert say(life) == [SnapshotAnswer(1, 4, 50, len(PAYLOAD), False)]
+    assert say(life) == [SnapshotResponse(1, 4, 50, len(PAYLOAD), False)]
     assert (life.kernel.last_index, life.host.restored) == (20, [])
     life.read_snapshot()
     assert say(life) == [Ack(1, 51, True, False, 4)], "of the last offer"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from snapshot_lives import PATH, MemoryDisk
 
-from holdfast_coordinator.raft.core.messages import SnapshotAnswer, SnapshotOffer
+from holdfast_coordinator.raft.core.messages import SnapshotOffer, SnapshotResponse
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
@@ -21,7 +21,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
     SnapshotStore,
-    describe,
+    describe_snapshot,
     file_name,
     write_snapshot,
 )
@@ -57,7 +57,7 @@ class Leader:
 
     def offer(self, first_index: int = 5, after: float = 0.0) -> SnapshotOffer | None:
         self.now += after
-        return self.sender.needed(
+        return self.sender.next_offer(
             "n2", term=4, first_index=first_index, now=self.now, new_stamp=lambda: next(self.stamps)
         )
 
@@ -65,8 +65,8 @@ class Leader:
         self, received: int, *, stamp: int = 99, index: int = 12, refused: bool = False
     ) -> list[int]:
         """Where the pieces begin that follow this answer."""
-        answer = SnapshotAnswer(4, stamp, index, received, refused)
-        chunks = self.sender.answered("n2", answer, term=4, new_stamp=lambda: next(self.stamps))
+        answer = SnapshotResponse(4, stamp, index, received, refused)
+        chunks = self.sender.next_chunks("n2", answer, term=4, new_stamp=lambda: next(self.stamps))
         for chunk in chunks:
             assert (chunk.term, chunk.index) == (4, 12)
             assert chunk.data == PAYLOAD[chunk.offset : chunk.offset + CHUNK]
@@ -77,7 +77,7 @@ class TestTheLeader:
     def test_it_offers_what_it_has_once_in_a_while(self) -> None:
         """Not with every append that cannot be sent."""
         leader = Leader()
-        info = describe(12, 3, PAYLOAD)
+        info = describe_snapshot(12, 3, PAYLOAD)
         assert leader.offer() == SnapshotOffer(4, 1, 12, 3, len(PAYLOAD), info.digest)
         assert leader.offer(after=EVERY / 2) is None
         again = leader.offer(after=EVERY / 2)
@@ -98,8 +98,8 @@ class TestTheLeader:
     def test_it_offers_nothing_where_there_is_none(self) -> None:
         empty = SnapshotStore(MemoryDisk().directory(PATH), cluster="c", life=1)
         sender = SnapshotSender(empty, EVERY)
-        assert sender.needed("n2", term=4, first_index=5, now=1.0, new_stamp=lambda: 1) is None
-        assert sender.to == {}
+        assert sender.next_offer("n2", term=4, first_index=5, now=1.0, new_stamp=lambda: 1) is None
+        assert sender.transfers == {}
 
     def test_it_sends_a_window_and_what_each_answer_makes_room_for(self) -> None:
         """Every byte once, up to the end."""
@@ -142,17 +142,17 @@ class TestTheLeader:
     def test_it_is_there_when_the_peer_acknowledges_what_follows(self) -> None:
         """An entry of the log before that says nothing. One that was not sent whole does not count as sent."""
         leader = Leader()
-        assert not leader.sender.acknowledged("n2", 12)
+        assert not leader.sender.finish_if_caught_up("n2", 12)
         leader.offer()
         leader.sends(40, stamp=1)
-        assert not leader.sender.acknowledged("n2", 11)
-        assert leader.sender.acknowledged("n2", 12)
+        assert not leader.sender.finish_if_caught_up("n2", 11)
+        assert leader.sender.finish_if_caught_up("n2", 12)
         assert leader.sends(0) == []
         leader.offer(after=EVERY)
-        assert not leader.sender.acknowledged("n2", 13)
+        assert not leader.sender.finish_if_caught_up("n2", 13)
         leader.offer(after=EVERY)
         leader.sender.close()
-        assert leader.sender.to == {}
+        assert leader.sender.transfers == {}
 
 
 class TestTheFollower:
@@ -161,7 +161,7 @@ class TestTheFollower:
 
     def test_it_takes_the_next_piece_and_no_other(self) -> None:
         """Of the snapshot that was offered last, and not beyond its end."""
-        receiver, info = self.receiver(), describe(12, 3, PAYLOAD)
+        receiver, info = self.receiver(), describe_snapshot(12, 3, PAYLOAD)
         assert receiver.receive_chunk(12, 0, b"x") is None
         assert receiver.accept_offer(info) == 0
         assert receiver.receive_chunk(12, 0, PAYLOAD[:40]) == 40
@@ -179,16 +179,16 @@ class TestTheFollower:
     def test_another_offer_takes_its_place(self) -> None:
         """Nothing is left of the first one."""
         receiver = self.receiver()
-        receiver.accept_offer(describe(12, 3, PAYLOAD))
+        receiver.accept_offer(describe_snapshot(12, 3, PAYLOAD))
         receiver.receive_chunk(12, 0, PAYLOAD[:40])
-        assert receiver.accept_offer(describe(13, 3, PAYLOAD)) == 0
+        assert receiver.accept_offer(describe_snapshot(13, 3, PAYLOAD)) == 0
         assert len(receiver.store._files.names()) == 1
         receiver.discard()
         receiver.discard()
         assert receiver.store._files.names() == []
 
     def test_what_is_not_what_was_offered_is_thrown_away(self) -> None:
-        receiver, info = self.receiver(), describe(12, 3, PAYLOAD)
+        receiver, info = self.receiver(), describe_snapshot(12, 3, PAYLOAD)
         receiver.accept_offer(info)
         receiver.receive_chunk(12, 0, PAYLOAD[::-1])
         with pytest.raises(SnapshotFileError):
@@ -204,7 +204,7 @@ def test_a_snapshot_is_synced_as_it_comes() -> None:
     disk = MemoryDisk()
     store = SnapshotStore(disk.directory(PATH), cluster="c", life=1)
     piece = bytes(SYNC_BYTES // 2)
-    writer = store.receive(describe(12, 3, piece * 5))
+    writer = store.receive(describe_snapshot(12, 3, piece * 5))
     calls: list[str] = []
     disk.before = lambda step: calls.append(step.call)
     for _ in range(5):
@@ -231,15 +231,15 @@ def test_no_file_stays_open(tmp_path: Path) -> None:
         )
         store.commit_temporary(name, info)
         assert store.load(index)[1] == PAYLOAD
-        assert sender.needed("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
+        assert sender.next_offer("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
     sender.close()
-    receiver.accept_offer(describe(30, 3, PAYLOAD))
+    receiver.accept_offer(describe_snapshot(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD[::-1])
     with pytest.raises(SnapshotFileError):
         receiver.finish_if_complete()
-    receiver.accept_offer(describe(30, 3, PAYLOAD))
+    receiver.accept_offer(describe_snapshot(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD)
     assert receiver.finish_if_complete() is not None
-    receiver.accept_offer(describe(31, 3, PAYLOAD))
+    receiver.accept_offer(describe_snapshot(31, 3, PAYLOAD))
     receiver.close()
     assert count() == before

@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.disk import (
     LARGE_FILE_BYTES,
     TEMPORARY_SUFFIX,
-    Locked,
+    DirectoryLocked,
     OsDirectory,
     OsDisk,
     read_file,
@@ -106,14 +106,14 @@ class TestADirectory:
         """The other one is told by whom it is held. A shorter name replaces a longer one whole."""
         one, other = OsDirectory(tmp_path), OsDirectory(tmp_path)
         one.lock("lock", "process 12345")
-        with pytest.raises(Locked) as locked:
+        with pytest.raises(DirectoryLocked) as locked:
             other.lock("lock", "process 7")
         assert locked.value.args == ("process 12345",)
         assert len(system.opened) == 1
         one.close()
         one.close()
         other.lock("lock", "process 7")
-        with pytest.raises(Locked, match=r"^process 7$"):
+        with pytest.raises(DirectoryLocked, match=r"^process 7$"):
             one.lock("lock", "")
         other.close()
         assert stat.S_IMODE((tmp_path / "lock").stat().st_mode) == 0o600

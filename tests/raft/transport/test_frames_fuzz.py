@@ -65,7 +65,7 @@ class Door:
 
     def __init__(self, *, dialed: str | None = None, node: str = "n2") -> None:
         self.events: list[tuple[str, Any]] = []
-        self.network = peer_network.Network(
+        self.network = peer_network.PeerNetwork(
             peer_connection.TransportConfig(
                 "c",
                 node,
@@ -95,8 +95,8 @@ class Door:
     def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
         self.events += [("payload", payload) for payload in payloads]
 
-    def on_full(self, peer: str) -> None: ...
-    def on_room(self, peer: str) -> None: ...
+    def on_send_buffer_full(self, peer: str) -> None: ...
+    def on_send_buffer_drained(self, peer: str) -> None: ...
 
     @property
     def delivered(self) -> list[Any]:
@@ -118,11 +118,11 @@ class Door:
 
     def shake_hands(self) -> None:
         """The rest of the stream is that of an authenticated peer."""
-        mine = frames.hello("c", "n1", "n2", bytes(32))
+        mine = frames.encode_hello("c", "n1", "n2", bytes(32))
         self.feed(framed(mine))
         theirs = bytes(self.pipe.written[4 : -frames.PROOF_BYTES])
-        self.feed(framed(frames.proof(b"secret", b"dialer", mine, theirs)))
-        self.key = frames.proof(b"secret", b"dialer key", mine, theirs)
+        self.feed(framed(frames.compute_proof(b"secret", b"dialer", mine, theirs)))
+        self.key = frames.compute_proof(b"secret", b"dialer key", mine, theirs)
         body = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
         self.feed(frames.pack_frame(self.key, frames.VERDICT_SEQUENCE, body))
         assert self.events == [("connected", "n1")]
@@ -150,7 +150,7 @@ def at_a_door(scene: Callable[[Door], None], **how: Any) -> None:
     asyncio.run(run())
 
 
-HELLO = frames.hello("c", "n1", "n2", bytes(32))
+HELLO = frames.encode_hello("c", "n1", "n2", bytes(32))
 
 _noise = st.binary(max_size=300)
 _frames_of_strangers = st.one_of(
@@ -204,8 +204,8 @@ _name = st.text(st.characters(codec="utf-8"), min_size=1, max_size=20)
 _directory = st.binary(min_size=16, max_size=16).map(bytes.hex)
 _command = st.one_of(
     st.just(schema.ENTRY_NO_OP),
-    st.binary(max_size=ENTRY_BYTES_MAX).map(lambda rest: schema.ENTRY_OWN + rest),
-    st.tuples(_name, _directory).map(lambda given: schema.admission_command(*given)),
+    st.binary(max_size=ENTRY_BYTES_MAX).map(lambda rest: schema.ENTRY_APPLICATION + rest),
+    st.tuples(_name, _directory).map(lambda given: schema.encode_admission_entry(*given)),
 )
 
 
@@ -263,18 +263,18 @@ _messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(schema.PreVote, _number),
     st.builds(schema.TimeoutNow, _number),
     st.builds(schema.LeadershipTransferRequest, _number),
-    st.builds(schema.AdmitRequest, _name, _directory),
+    st.builds(schema.AdmitDirectoryRequest, _name, _directory),
     st.builds(
-        schema.Admissions,
+        schema.AdmittedDirectories,
         st.lists(st.tuples(_name, _number, _directory), max_size=3).map(tuple),
     ),
-    st.builds(schema.Members, _configurations),
-    st.builds(schema.ChangeRequest, _number, st.booleans(), _members.map(_voting)),
-    st.builds(schema.ChangeAnswer, _number, st.text(max_size=9), st.text(max_size=40)),
+    st.builds(schema.MembershipNotice, _configurations),
+    st.builds(schema.MemberChangeRequest, _number, st.booleans(), _members.map(_voting)),
+    st.builds(schema.MemberChangeResponse, _number, st.text(max_size=9), st.text(max_size=40)),
     st.builds(
         schema.SnapshotChunk, _number, _number, _number, _number, st.binary(min_size=1, max_size=40)
     ),
-    st.builds(schema.SnapshotAnswer, _number, _number, _number, _number, st.booleans()),
+    st.builds(schema.SnapshotResponse, _number, _number, _number, _number, st.booleans()),
 )
 
 
@@ -358,14 +358,16 @@ OF_ZEROS_AND_ONES: list[Message] = [
     schema.PreVote(1),
     schema.TimeoutNow(1),
     schema.LeadershipTransferRequest(1),
-    schema.AdmitRequest("n1", "00" * 16),
-    schema.Admissions((("n1", 1, "00" * 16),)),
-    schema.Members(Configuration(1, (Member("n1", ("n1", 1), "", True, "00" * 16, 1),), 1)),
-    schema.ChangeRequest(1, True, Member("n1")),
-    schema.ChangeAnswer(1, "conflict", "why"),
+    schema.AdmitDirectoryRequest("n1", "00" * 16),
+    schema.AdmittedDirectories((("n1", 1, "00" * 16),)),
+    schema.MembershipNotice(
+        Configuration(1, (Member("n1", ("n1", 1), "", True, "00" * 16, 1),), 1)
+    ),
+    schema.MemberChangeRequest(1, True, Member("n1")),
+    schema.MemberChangeResponse(1, "conflict", "why"),
     schema.SnapshotOffer(1, 0, 1, 0, 1, bytes(32)),
     schema.SnapshotChunk(1, 0, 1, 0, b"x"),
-    schema.SnapshotAnswer(1, 0, 1, 0, refused=False),
+    schema.SnapshotResponse(1, 0, 1, 0, refused=False),
 ]
 
 
@@ -420,7 +422,7 @@ def test_a_frame_is_taken_for_what_it_says_and_nothing_that_equals_it(
     body = msgpack.packb([kind, items])
     try:
         said, taken = frames.decode_body(body, ENTRY_BYTES_MAX)
-    except frames.Rejected:
+    except frames.ConnectionRejected:
         return
     again = [encode(item) if said == frames.KIND_RAFT else item for item in taken]
     assert msgpack.packb([said, again]) == body
@@ -441,7 +443,7 @@ def test_a_verdict_means_exactly_what_it_says(kind: Any, code: Any, admission: A
     body = msgpack.packb([kind, code, admission])
     try:
         verdict = frames.decode_verdict(body)
-    except frames.Rejected:
+    except frames.ConnectionRejected:
         return
     assert msgpack.packb([frames.KIND_VERDICT, verdict.code, verdict.admission]) == body
 
@@ -478,7 +480,7 @@ def test_whatever_a_peer_sends_is_delivered_or_rejected(
                 continue  # a ping
             try:
                 expected += frames.decode_body(body, ENTRY_BYTES_MAX)[1]
-            except frames.Rejected:
+            except frames.ConnectionRejected:
                 is_good = False
                 break
         door.feed(b"".join(stream), cuts)
@@ -598,9 +600,9 @@ def test_hostile_bodies_cost_little_memory_and_time(what: str, body: bytes) -> N
     begun = time.process_time()
     tracemalloc.start()
     try:
-        with pytest.raises(frames.Rejected):
+        with pytest.raises(frames.ConnectionRejected):
             frames.decode_body(body, ENTRY_BYTES_MAX)
-        with pytest.raises(frames.Rejected):
+        with pytest.raises(frames.ConnectionRejected):
             frames.decode_verdict(body)
         assert tracemalloc.get_traced_memory()[1] < PEAK_BYTES_MAX, what
     finally:

@@ -11,7 +11,7 @@ import pytest
 from test_transport import Ears, network
 
 from holdfast_coordinator.raft.core.messages import TermNotice
-from holdfast_coordinator.raft.transport.frames import CODE_BYTES, LENGTH_BYTES
+from holdfast_coordinator.raft.transport.frames import LENGTH_BYTES, MAC_BYTES
 from holdfast_coordinator.raft.transport.peer_connection import (
     HANDSHAKE_SECONDS,
     IDLE_TIMEOUT_SECONDS,
@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.transport.peer_connection import (
     SEND_BUFFER_MAX_BYTES,
     PeerConnection,
 )
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 PORTS = (1, 2)
 JUST = 2**-10
@@ -105,7 +105,7 @@ class End:
     """A node, and its end of the connection."""
 
     def __init__(self, name: str, dialed: str | None, **changes: Any) -> None:
-        self.network: Network
+        self.network: PeerNetwork
         self.ears: Ears
         self.network, self.ears = network(name, PORTS, **changes)
         self.connection = PeerConnection(self.network, dialed)
@@ -177,7 +177,7 @@ async def test_frames_and_bytes_are_counted(pair: Pair) -> None:
     assert (sent.frames_out, sent.bytes_out, sent.frames_in) == (1, len(frame), 0)
     assert (received.frames_in, received.bytes_in) == (1, len(frame) - LENGTH_BYTES)
     assert (sent.connections, received.connections) == (1, 1)
-    assert len(frame) > LENGTH_BYTES + CODE_BYTES + 100
+    assert len(frame) > LENGTH_BYTES + MAC_BYTES + 100
 
 
 class TestSilence:

@@ -17,7 +17,11 @@ from test_transport import Ears, Stranger, free_ports
 from tls_files import FAR_AHEAD, LONG_AGO, Authority
 
 from holdfast_coordinator.config import certificates
-from holdfast_coordinator.config.certificates import CertificateFiles, Certificates, Contexts
+from holdfast_coordinator.config.certificates import (
+    CertificateFiles,
+    PeerCertificates,
+    PeerTlsContexts,
+)
 from holdfast_coordinator.raft.core.messages import TermNotice
 from holdfast_coordinator.raft.transport import (
     frames,
@@ -27,7 +31,7 @@ from holdfast_coordinator.raft.transport import (
     tls,
 )
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 
 @pytest.fixture
@@ -42,31 +46,31 @@ def stranger(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "theirs")
 
 
-class Shown(Certificates):
+class Shown(PeerCertificates):
     """Shows a certificate that a node would not start with."""
 
     def __init__(self, files: CertificateFiles) -> None:
         texts = {name: getattr(files, name).read_text() for name in ("ca", "certificate", "key")}
-        self._made = Contexts(
+        self._made = PeerTlsContexts(
             certificates._build_context(ssl.PROTOCOL_TLS_SERVER, files, texts),
             certificates._build_context(ssl.PROTOCOL_TLS_CLIENT, files, texts),
         )
 
-    def contexts(self) -> Contexts:
+    def contexts(self) -> PeerTlsContexts:
         return self._made
 
 
-Made = tuple[Network, Ears]
-Make = Callable[[str, Certificates | None], Made]
+Made = tuple[PeerNetwork, Ears]
+Make = Callable[[str, PeerCertificates | None], Made]
 
 
 def cluster_of(size: int) -> Make:
     """Makes its nodes, which are not started."""
     members = {f"n{n}": ("127.0.0.1", port) for n, port in enumerate(free_ports(size), 1)}
 
-    def make(node: str, shows: Certificates | None) -> Made:
+    def make(node: str, shows: PeerCertificates | None) -> Made:
         ears = Ears()
-        network = Network(
+        network = PeerNetwork(
             TransportConfig("c", node, b"secret", members, entry_bytes_max=1000),
             ears,
             rng=random.Random(0),  # noqa: S311 - a seeded run
@@ -82,9 +86,9 @@ def cluster_of(size: int) -> Make:
 async def make() -> AsyncIterator[Make]:
     """Nodes of a cluster of three, not started; all are stopped in the end."""
     nodes = cluster_of(3)
-    made: list[Network] = []
+    made: list[PeerNetwork] = []
 
-    def make(node: str, shows: Certificates | None) -> Made:
+    def make(node: str, shows: PeerCertificates | None) -> Made:
         network, ears = nodes(node, shows)
         made.append(network)
         return network, ears
@@ -94,7 +98,7 @@ async def make() -> AsyncIterator[Make]:
         await network.stop()
 
 
-async def until_rejected(network: Network, reason: str) -> None:
+async def until_rejected(network: PeerNetwork, reason: str) -> None:
     """Its counter says so. Nothing tells when it changes, so each round of the loop looks."""
     async with asyncio.timeout(50):
         while not network.stats.rejected[reason]:  # noqa: ASYNC110 - one round of the loop at a time
@@ -104,7 +108,8 @@ async def until_rejected(network: Network, reason: str) -> None:
 async def test_three_nodes_speak_over_tls(make: Make, authority: Authority) -> None:
     """Each with each, in both directions, more than fits into one record; and it is TLS 1.3."""
     nodes = {
-        name: make(name, Certificates(authority.issue(name), name)) for name in ("n1", "n2", "n3")
+        name: make(name, PeerCertificates(authority.issue(name), name))
+        for name in ("n1", "n2", "n3")
     }
     for network, _ in nodes.values():
         await network.start()
@@ -137,8 +142,8 @@ def test_it_is_the_same_on_the_event_loop_of_production(tmp_path: Path) -> None:
 
     async def run() -> None:
         nodes = cluster_of(2)
-        one, ears_one = nodes("n1", Certificates(authority.issue("n1"), "n1"))
-        two, ears_two = nodes("n2", Certificates(authority.issue("n2"), "n2"))
+        one, ears_one = nodes("n1", PeerCertificates(authority.issue("n1"), "n1"))
+        two, ears_two = nodes("n2", PeerCertificates(authority.issue("n2"), "n2"))
         await one.start()
         await two.start()
         try:
@@ -148,7 +153,7 @@ def test_it_is_the_same_on_the_event_loop_of_production(tmp_path: Path) -> None:
             one.send_payloads("n2", [large])
             await ears_two.until(lambda: ("payload", ("n1", large)) in ears_two.events)
             plain = await Stranger.connect(two)
-            plain.write(frames.hello("c", "n1", "n2", bytes(32)))
+            plain.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
             assert await plain.reader.read() == tls.NO_TLS_ALERT
             plain.writer.close()
             assert two.stats.rejected == {tls.NO_TLS: 1}
@@ -200,7 +205,7 @@ async def test_a_wrong_certificate_keeps_a_node_out(
     """Of who dials (n1) as of who listens (n2): the right node counts the reason, again and again, and tells it once; nothing of
     it reaches anybody. The secret of the wrong one is right."""
     right = "n2" if wrong == "n1" else "n1"
-    judge, ears = make(right, Certificates(authority.issue(right), right))
+    judge, ears = make(right, PeerCertificates(authority.issue(right), right))
     other, other_ears = make(wrong, Shown(shows(authority, stranger)))
     with caplog.at_level(logging.WARNING, logger=rejections.__name__):
         for network in (judge, other):
@@ -222,13 +227,13 @@ async def test_a_wrong_certificate_keeps_a_node_out(
 
 async def test_whoever_shows_no_certificate_is_refused(make: Make, authority: Authority) -> None:
     """The secret alone does not open."""
-    network, ears = make("n2", Certificates(authority.issue("n2"), "n2"))
+    network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     context = ssl.create_default_context(cafile=str(authority.ca))
     context.check_hostname = False
     host, port = network.config.members["n2"]
     stranger = Stranger(*await asyncio.open_connection(host, port, ssl=context))
-    stranger.write(frames.hello("c", "n1", "n2", bytes(32)))
+    stranger.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
     with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):
         await stranger.read()
     stranger.writer.close()
@@ -240,12 +245,12 @@ async def test_the_listener_holds_the_hello_against_the_certificate(
     make: Make, authority: Authority
 ) -> None:
     """n3 has a good certificate and the secret, says that it is n1, and is not answered."""
-    network, ears = make("n2", Certificates(authority.issue("n2"), "n2"))
+    network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
-    shows = Certificates(authority.issue("n3"), "n3").contexts().dialer
+    shows = PeerCertificates(authority.issue("n3"), "n3").contexts().dialer
     host, port = network.config.members["n2"]
     liar = Stranger(*await asyncio.open_connection(host, port, ssl=shows))
-    liar.write(frames.hello("c", "n1", "n2", bytes(32)))
+    liar.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
     await liar.closed()
     assert network.stats.rejected == {tls.ANOTHER_NODES_CERTIFICATE: 1}
     honest = Stranger(*await asyncio.open_connection(host, port, ssl=shows))
@@ -256,15 +261,15 @@ async def test_the_listener_holds_the_hello_against_the_certificate(
 
 async def test_the_secret_is_still_asked_for(make: Make, authority: Authority) -> None:
     """A certificate alone does not open either."""
-    network, ears = make("n2", Certificates(authority.issue("n2"), "n2"))
+    network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
-    shows = Certificates(authority.issue("n1"), "n1").contexts().dialer
+    shows = PeerCertificates(authority.issue("n1"), "n1").contexts().dialer
     host, port = network.config.members["n2"]
     peer = Stranger(*await asyncio.open_connection(host, port, ssl=shows))
-    mine = frames.hello("c", "n1", "n2", bytes(32))
+    mine = frames.encode_hello("c", "n1", "n2", bytes(32))
     peer.write(mine)
     theirs = (await peer.read())[: -frames.PROOF_BYTES]
-    peer.write(frames.proof(b"another", b"dialer", mine, theirs))
+    peer.write(frames.compute_proof(b"another", b"dialer", mine, theirs))
     await peer.closed()
     assert network.stats.rejected == {"wrong secret": 1}
     assert ears.events == []
@@ -277,7 +282,7 @@ async def test_plain_and_tls_never_meet(
     """Whoever dials: both ends count it, and neither falls back."""
     secure = "n2" if plain == "n1" else "n1"
     with caplog.at_level(logging.WARNING, logger=rejections.__name__):
-        one, ears_one = make(secure, Certificates(authority.issue(secure), secure))
+        one, ears_one = make(secure, PeerCertificates(authority.issue(secure), secure))
         two, ears_two = make(plain, None)
         await one.start()
         await two.start()
@@ -294,7 +299,7 @@ async def test_a_handshake_that_never_ends_is_ended(
     """Silence in TLS counts as silence, and its places at the door are as few."""
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
     monkeypatch.setattr(peer_network, "UNAUTHENTICATED_MAX", 2)
-    network, _ = make("n2", Certificates(authority.issue("n2"), "n2"))
+    network, _ = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     strangers = [await Stranger.connect(network) for _ in range(3)]
     for stranger in strangers:
@@ -308,7 +313,7 @@ async def test_who_was_told_why_and_stays_is_closed(
 ) -> None:
     """A refused connection waits for the other side to read the reason, not longer than for a handshake, and counts once."""
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
-    network, _ = make("n2", Certificates(authority.issue("n2"), "n2"))
+    network, _ = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     stays = await Stranger.connect(network)
     stays.writer.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -326,9 +331,9 @@ async def test_new_connections_show_the_renewed_certificate(
     """The files are replaced under running nodes: who connects after that sees the new one; while the files do not fit together,
     the former one, and the log says so once."""
     files = authority.issue("n2")
-    network, _ = make("n2", Certificates(files, "n2"))
+    network, _ = make("n2", PeerCertificates(files, "n2"))
     await network.start()
-    dials = Certificates(authority.issue("n1"), "n1").contexts().dialer
+    dials = PeerCertificates(authority.issue("n1"), "n1").contexts().dialer
     host, port = network.config.members["n2"]
 
     async def shown() -> bytes:

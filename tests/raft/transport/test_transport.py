@@ -22,7 +22,7 @@ from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft.core.messages import Append, Message, TermNotice
 from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYTES, TransportConfig
-from holdfast_coordinator.raft.transport.peer_network import Network
+from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 
 @dataclass
@@ -50,10 +50,10 @@ class Ears:
         for payload in payloads:
             self._note("payload", (peer, payload))
 
-    def on_full(self, peer: str) -> None:
+    def on_send_buffer_full(self, peer: str) -> None:
         self._note("full", peer)
 
-    def on_room(self, peer: str) -> None:
+    def on_send_buffer_drained(self, peer: str) -> None:
         self._note("room", peer)
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -63,7 +63,7 @@ class Ears:
                 await self.news.wait()
 
 
-def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[Network, Ears]:
+def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[PeerNetwork, Ears]:
     """A node of a cluster of two."""
     settings: dict[str, Any] = {
         "cluster": "c",
@@ -73,7 +73,7 @@ def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[Network, E
         "entry_bytes_max": 1000,
     }
     ears = Ears()
-    made = Network(
+    made = PeerNetwork(
         TransportConfig(**(settings | changes)),
         ears,
         rng=random.Random(0),  # noqa: S311 - a seeded run
@@ -83,7 +83,7 @@ def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[Network, E
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[tuple[Network, Ears, Network, Ears]]:
+async def pair() -> AsyncIterator[tuple[PeerNetwork, Ears, PeerNetwork, Ears]]:
     """n1 and n2, connected."""
     ports = free_ports(2)
     one, ears_one = network("n1", ports)
@@ -104,7 +104,7 @@ class Stranger:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def connect(cls, network: Network) -> Stranger:
+    async def connect(cls, network: PeerNetwork) -> Stranger:
         host, port = network.config.members[network.config.node]
         return cls(*await asyncio.open_connection(host, port))
 
@@ -130,26 +130,26 @@ class Stranger:
         self, *, name: str = "n1", secret: bytes = b"secret"
     ) -> tuple[bytes, bytes]:
         """Become a peer; gives the two keys (ours, theirs)."""
-        mine = frames.hello("c", name, "n2", os.urandom(32))
+        mine = frames.encode_hello("c", name, "n2", os.urandom(32))
         self.write(mine)
         theirs = (await self.read())[: -frames.PROOF_BYTES]
-        self.write(frames.proof(secret, b"dialer", mine, theirs))
+        self.write(frames.compute_proof(secret, b"dialer", mine, theirs))
         self.writer.write(verdict(secret, mine, theirs))
-        their_key = frames.proof(secret, b"acceptor key", mine, theirs)
-        body = frames.open_frame(their_key, frames.VERDICT_SEQUENCE, await self.read())
+        their_key = frames.compute_proof(secret, b"acceptor key", mine, theirs)
+        body = frames.verify_frame(their_key, frames.VERDICT_SEQUENCE, await self.read())
         assert frames.decode_verdict(body).code == "accepted"
-        return frames.proof(secret, b"dialer key", mine, theirs), their_key
+        return frames.compute_proof(secret, b"dialer key", mine, theirs), their_key
 
 
 def verdict(secret: bytes, mine: bytes, theirs: bytes) -> bytes:
     """A dialer's first frame: it accepts the other."""
-    key = frames.proof(secret, b"dialer key", mine, theirs)
+    key = frames.compute_proof(secret, b"dialer key", mine, theirs)
     body = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
     return frames.pack_frame(key, frames.VERDICT_SEQUENCE, body)
 
 
 @pytest.fixture
-async def two() -> AsyncIterator[tuple[Network, Ears]]:
+async def two() -> AsyncIterator[tuple[PeerNetwork, Ears]]:
     """n2 alone, waiting to be called."""
     made, ears = network("n2", free_ports(2))
     await made.start()
@@ -158,7 +158,7 @@ async def two() -> AsyncIterator[tuple[Network, Ears]]:
 
 
 async def test_messages_and_payloads_arrive_in_order(
-    pair: tuple[Network, Ears, Network, Ears],
+    pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """Both kinds, in both directions, many at once."""
     one, ears_one, two, ears_two = pair
@@ -172,7 +172,7 @@ async def test_messages_and_payloads_arrive_in_order(
 
 
 async def test_a_connection_that_is_closed_twice_knows_the_first_reason(
-    pair: tuple[Network, Ears, Network, Ears],
+    pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """People are told why it ended, and not that it did."""
     connection = pair[0]._connections["n2"]
@@ -183,15 +183,15 @@ async def test_a_connection_that_is_closed_twice_knows_the_first_reason(
 
 def test_a_hello_ends_where_it_should() -> None:
     """Nothing is passed over."""
-    whole = frames.hello("c", "n1", "n2", bytes(frames.NONCE_BYTES))
+    whole = frames.encode_hello("c", "n1", "n2", bytes(frames.NONCE_BYTES))
     assert frames.parse_hello(whole)[:3] == ("c", "n1", "n2")
     for wrong in (whole + b"x", whole[:-1]):
-        with pytest.raises(frames.Rejected):
+        with pytest.raises(frames.ConnectionRejected):
             frames.parse_hello(wrong)
 
 
 async def test_what_is_too_much_for_one_frame_comes_in_several(
-    pair: tuple[Network, Ears, Network, Ears],
+    pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """All of it, in order. A frame has room for the largest append behind a full one."""
     one, _, _, ears_two = pair
@@ -207,7 +207,9 @@ async def test_what_is_too_much_for_one_frame_comes_in_several(
     assert [each[1][1] for each in ears_two.events[1:]] == messages
 
 
-async def test_a_lost_connection_is_made_again(pair: tuple[Network, Ears, Network, Ears]) -> None:
+async def test_a_lost_connection_is_made_again(
+    pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
+) -> None:
     """The one with the lower name dials until it is there."""
     _, ears_one, two, ears_two = pair
     two._connections["n1"].close()
@@ -220,7 +222,7 @@ async def test_a_lost_connection_is_made_again(pair: tuple[Network, Ears, Networ
     ]
 
 
-async def test_d4_the_newest_connection_counts_alone(two: tuple[Network, Ears]) -> None:
+async def test_d4_the_newest_connection_counts_alone(two: tuple[PeerNetwork, Ears]) -> None:
     """A peer connects again while its older connection still holds unread frames: they are never
     delivered, though their codes are right."""
     network, ears = two
@@ -275,20 +277,20 @@ async def test_a_node_of_another_cluster_or_secret_is_no_peer(
         (frames.MAGIC + b"\x01c\x02n1", "malformed hello"),
         (frames.MAGIC + b"\x01c\x02n1\x02n2short", "malformed hello"),
         (
-            frames.hello(
+            frames.encode_hello(
                 "c", "\udcff".encode("utf-8", "surrogateescape").decode("latin-1"), "n2", bytes(32)
             ),
             "another node",
         ),
-        (frames.hello("c", "n9", "n2", bytes(32)), "another node"),
-        (frames.hello("c", "n2", "n2", bytes(32)), "another node"),
-        (frames.hello("c", "n1", "n3", bytes(32)), "another node"),
-        (frames.hello("x", "n1", "n2", bytes(32)), "another cluster"),
+        (frames.encode_hello("c", "n9", "n2", bytes(32)), "another node"),
+        (frames.encode_hello("c", "n2", "n2", bytes(32)), "another node"),
+        (frames.encode_hello("c", "n1", "n3", bytes(32)), "another node"),
+        (frames.encode_hello("x", "n1", "n2", bytes(32)), "another cluster"),
         (bytes(5000), "frame too large"),
     ],
 )
 async def test_d18_strangers_are_closed_and_counted(
-    two: tuple[Network, Ears], first: bytes, reason: str
+    two: tuple[PeerNetwork, Ears], first: bytes, reason: str
 ) -> None:
     """Nothing of what they send is looked at beyond the hello."""
     network, ears = two
@@ -300,7 +302,7 @@ async def test_d18_strangers_are_closed_and_counted(
 
 
 async def test_a_caller_who_has_this_address_learns_whom_it_is_for(
-    two: tuple[Network, Ears],
+    two: tuple[PeerNetwork, Ears],
 ) -> None:
     """At once, instead of trying again until the time is over."""
     network, ears = two
@@ -312,14 +314,14 @@ async def test_a_caller_who_has_this_address_learns_whom_it_is_for(
     assert ears.events == []
 
 
-async def test_a_proof_is_good_for_one_connection_only(two: tuple[Network, Ears]) -> None:
+async def test_a_proof_is_good_for_one_connection_only(two: tuple[PeerNetwork, Ears]) -> None:
     """A recorded handshake does not work again, because the acceptor's nonce is another."""
     network, ears = two
-    mine = frames.hello("c", "n1", "n2", bytes(32))
+    mine = frames.encode_hello("c", "n1", "n2", bytes(32))
     first = await Stranger.connect(network)
     first.write(mine)
     theirs = (await first.read())[: -frames.PROOF_BYTES]
-    recorded = frames.proof(b"secret", b"dialer", mine, theirs)
+    recorded = frames.compute_proof(b"secret", b"dialer", mine, theirs)
     first.write(recorded)
     first.writer.write(verdict(b"secret", mine, theirs))
     await ears.until(lambda: len(ears.events) == 1)
@@ -332,11 +334,11 @@ async def test_a_proof_is_good_for_one_connection_only(two: tuple[Network, Ears]
     first.writer.close()
 
 
-async def test_an_acceptors_proof_does_not_serve_a_dialer(two: tuple[Network, Ears]) -> None:
+async def test_an_acceptors_proof_does_not_serve_a_dialer(two: tuple[PeerNetwork, Ears]) -> None:
     """Reflecting what the node itself said does not open it."""
     network, _ = two
     stranger = await Stranger.connect(network)
-    stranger.write(frames.hello("c", "n1", "n2", bytes(32)))
+    stranger.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
     stranger.write((await stranger.read())[-frames.PROOF_BYTES :])
     await stranger.closed()
     assert network.stats.rejected == {"wrong secret": 1}
@@ -344,7 +346,7 @@ async def test_an_acceptors_proof_does_not_serve_a_dialer(two: tuple[Network, Ea
 
 @pytest.mark.parametrize("fault", ["replayed", "altered", "skipped", "too large", "malformed"])
 async def test_a_bad_frame_of_a_peer_closes_its_connection(
-    two: tuple[Network, Ears], fault: str
+    two: tuple[PeerNetwork, Ears], fault: str
 ) -> None:
     """It is counted, and what follows it is not read."""
     network, ears = two
@@ -371,7 +373,7 @@ async def test_a_bad_frame_of_a_peer_closes_its_connection(
 
 
 async def test_strangers_are_few_and_short_lived(
-    two: tuple[Network, Ears], monkeypatch: pytest.MonkeyPatch
+    two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Beyond a number of them the one that has waited longest goes, and silence is not waited for long."""
     network, _ = two
@@ -383,7 +385,7 @@ async def test_strangers_are_few_and_short_lived(
     assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
 
 
-async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[Network, Ears]) -> None:
+async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[PeerNetwork, Ears]) -> None:
     """They hold every place and say nothing; a peer comes in at once all the same."""
     network, ears = two
     strangers = [await Stranger.connect(network) for _ in range(peer_network.UNAUTHENTICATED_MAX)]
@@ -397,7 +399,7 @@ async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[Network, Ea
 
 
 async def test_a_peer_that_does_not_read_is_cut_off(
-    two: tuple[Network, Ears], monkeypatch: pytest.MonkeyPatch
+    two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its buffer never grows beyond the limit."""
     network, ears = two
@@ -421,9 +423,9 @@ def test_any_bytes_are_a_hello_or_rejected(data: bytes) -> None:
     for candidate in (data, frames.MAGIC + data):
         try:
             cluster, sender, receiver, nonce = frames.parse_hello(candidate)
-        except frames.Rejected:
+        except frames.ConnectionRejected:
             continue
-        assert frames.hello(cluster, sender, receiver, nonce) == candidate
+        assert frames.encode_hello(cluster, sender, receiver, nonce) == candidate
 
 
 _values = st.recursive(
@@ -452,7 +454,7 @@ def test_any_body_is_messages_or_rejected(body: bytes) -> None:
     """The parser of what peers send raises nothing else."""
     try:
         kind, items = frames.decode_body(body, 1000)
-    except frames.Rejected:
+    except frames.ConnectionRejected:
         return
     assert kind in (frames.KIND_RAFT, frames.KIND_APPLICATION)
     assert isinstance(items, list)
@@ -461,12 +463,12 @@ def test_any_body_is_messages_or_rejected(body: bytes) -> None:
 def test_a_frames_code_covers_its_place_and_content() -> None:
     """And is keyed."""
     frame = frames.pack_frame(b"k" * 32, 3, b"body")[4:]
-    assert frames.open_frame(b"k" * 32, 3, frame) == b"body"
+    assert frames.verify_frame(b"k" * 32, 3, frame) == b"body"
     for key, sequence, changed in (
         (b"x" * 32, 3, frame),
         (b"k" * 32, 4, frame),
         (b"k" * 32, 3, frame + b"z"),
     ):
-        with pytest.raises(frames.Rejected):
-            frames.open_frame(key, sequence, changed)
+        with pytest.raises(frames.ConnectionRejected):
+            frames.verify_frame(key, sequence, changed)
     assert len(hmac.digest(b"", b"", "sha256")) == frames.PROOF_BYTES

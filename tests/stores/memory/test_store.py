@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.stores.memory.store import node_of
+from holdfast.stores.memory.store import get_memory_node
 
 ONE_GRANT = """
 import asyncio, sys, holdfast
@@ -206,6 +206,6 @@ async def test_what_is_given_out_was_written_down_before(tmp_path: Path) -> None
     address = f"memory://{path}"
     async with holdfast.connect(address) as client:
         for _ in range(3):
-            node_of(address).raise_floor(int(path.read_text()) - 1)
+            get_memory_node(address).raise_floor(int(path.read_text()) - 1)
             async with client.lock("k") as grant:
                 assert grant.token < int(path.read_text())

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, event, func, select, text, update
 from sqlalchemy.exc import OperationalError
 
 import holdfast
-from holdfast.stores.base import Ask, Done, Granted, Refusal
+from holdfast.stores.base import DoneResult, Granted, Refusal, StoreAcquire
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -52,7 +52,7 @@ def engine(url: str) -> Iterator[Engine]:
 
 def attempt(connection: Connection, number: int) -> int:
     key = f"k{number}"
-    ask = Ask(SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False))
+    ask = StoreAcquire(SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False))
     granted = transactions.acquire(connection, ask, True)
     assert isinstance(granted, Granted)
     return granted.token
@@ -127,7 +127,9 @@ def test_sweeping_is_bounded_and_spares_doubt(
         old = [f"old{number}" for number in range(endings.SWEPT_PER_RECORD + 7)]
         records.write(connection, old, token=1, result=b"", expires_ms=1)
         assert not records.read(connection, old)
-        endings.complete(connection, SESSION, attempt(connection, 3), Done("r", 600_000), None)
+        endings.complete(
+            connection, SESSION, attempt(connection, 3), DoneResult("r", 600_000), None
+        )
         assert connection.execute(expired).scalar() == 7
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         for left in (2, 0):
@@ -164,12 +166,12 @@ async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine)
 
     def complete() -> None:
         with engine.begin() as own:
-            endings.complete(own, SESSION, token, Done("late", 60_000), None)
+            endings.complete(own, SESSION, token, DoneResult("late", 60_000), None)
 
     with engine.begin() as connection:
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         session_calls.open_session(connection, "the-other-session", 60_000, None)
-        ask = Ask("the-other-session", 1, ("k1",), 0, -1, None, None)
+        ask = StoreAcquire("the-other-session", 1, ("k1",), 0, -1, None, None)
         assert isinstance(transactions.acquire(connection, ask, True), Refusal)
         late = asyncio.create_task(asyncio.to_thread(complete))
         await until(engine, text("SELECT count(*) FROM pg_locks WHERE NOT granted"))

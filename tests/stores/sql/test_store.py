@@ -12,7 +12,7 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.stores import waiting as waits
-from holdfast.stores.base import Ask, Granted, Refusal
+from holdfast.stores.base import Granted, Refusal, StoreAcquire
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -53,8 +53,8 @@ def postgres(postgres_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def ask(session: str, request_id: int = 1, key: str = "k", wait_ms: int = 0) -> Ask:
-    return Ask(session, request_id, (key,), wait_ms, -1, None, None)
+def ask(session: str, request_id: int = 1, key: str = "k", wait_ms: int = 0) -> StoreAcquire:
+    return StoreAcquire(session, request_id, (key,), wait_ms, -1, None, None)
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -258,7 +258,7 @@ def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
         migration.add_records(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):
-            one = Ask(HOLDER, number, ("k",), 0, number - 1, None, None)
+            one = StoreAcquire(HOLDER, number, ("k",), 0, number - 1, None, None)
             granted = transactions.acquire(connection, one, True)
             assert isinstance(granted, Granted)
             endings.release(connection, HOLDER, granted.token)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from holdfast.table import (
-    PLAIN,
+    DEFAULT_TERMS,
     Acquire,
     Attempt,
     Barrier,
@@ -67,7 +67,7 @@ TIGHT: Final = Limits(
 
 SHARED: Final = Terms("shared")
 TERMS: Final = (
-    *(PLAIN,) * 6,
+    *(DEFAULT_TERMS,) * 6,
     *(SHARED,) * 5,
     Terms("shared", 1),
     Terms("shared", 2),
@@ -142,7 +142,7 @@ def as_attempt(acquire: Acquire, pick: int) -> Acquire:
     """Turn an acquire into an attempt. A few picks give an invalid one."""
     key = acquire.keys[-1 if pick % 19 == 18 else 0]
     attempt = Attempt(key, DIGESTS[pick % len(DIGESTS)], recover=pick % 7 < 5)
-    terms = acquire.terms if pick % 23 == 22 else PLAIN
+    terms = acquire.terms if pick % 23 == 22 else DEFAULT_TERMS
     return replace(acquire, terms=replace(terms, attempt=attempt))
 
 
@@ -224,7 +224,7 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
         case "want more":
             others = [each for each in KEYS if each not in request.keys] or KEYS
             wanted = (others[pick % len(others)],) if pick % 5 else KEYS[:2]
-            terms = (PLAIN, PLAIN, SHARED)[pick % 5 % 3]
+            terms = (DEFAULT_TERMS, DEFAULT_TERMS, SHARED)[pick % 5 % 3]
             return Acquire(wanted, session, None, 900, None, None, None, request.context, terms)
         case "repeat" | "repeat waiting" | "repeat granted":
             keys, ttl, owner, context, terms = request.body

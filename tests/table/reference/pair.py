@@ -142,7 +142,7 @@ class Pair:
         for key in KEYS:
             assert machine.explain(key) == explanation(model, key, first)
             named = [each for each in model.event_log[first - 1 :] if key in each.keys]
-            assert list(machine.event_log.of_key(key, first - 1)) == named
+            assert list(machine.event_log.events_of_key(key, first - 1)) == named
         used = {key for r in [*model.held(), *model.waiting()] for key in r.keys}
         assert machine.locks("", None, 10) == ([lock(model, key) for key in sorted(used)], None)
         assert counted(model) == {

@@ -98,10 +98,10 @@ def _detect_capabilities(url: str) -> data.Capabilities:
     address = parse_store(url)
     if address is None or address.capabilities is not data.REDIS:
         return capabilities_of(url)
-    from holdfast.stores.redis.port_detection import version_behind
+    from holdfast.stores.redis.port_detection import detect_holdfast_version
 
     try:
-        version = asyncio.run(version_behind(address.url))
+        version = asyncio.run(detect_holdfast_version(address.url))
     except ConnectionError as error:
         print_notice(
             f"could not identify the server at {address.shown} ({error}); showing the guarantees of Redis"

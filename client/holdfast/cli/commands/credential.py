@@ -12,7 +12,7 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
-from holdfast.connection.credentials import BEARER_BYTES_MAX, bearer_token
+from holdfast.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
 
 BEARER_PREFIX: Final = "holdfast_"
 """Prefix of generated bearer tokens, by which secret scanners can recognize them."""
@@ -50,7 +50,7 @@ def digest() -> None:
     The token must be long and random: a memorable one can be guessed from its digest.
     """
     try:
-        token = bearer_token(sys.stdin.buffer.read(BEARER_BYTES_MAX))
+        token = parse_bearer_token(sys.stdin.buffer.read(BEARER_BYTES_MAX))
     except ValueError as error:
         fail(f"standard input: {error}", exit_codes.USAGE)
     click.echo(hash_token(token))

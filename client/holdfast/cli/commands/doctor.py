@@ -13,6 +13,7 @@ import click
 
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
+from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import connect_cluster, endpoints_option
 from holdfast.cli.diagnosis import (
     SYNC_US_BAD,
@@ -25,7 +26,6 @@ from holdfast.cli.diagnosis import (
 from holdfast.cli.errors import run_async
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
-from holdfast.cli.rounds import collect_reports
 from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0

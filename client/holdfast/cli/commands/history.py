@@ -16,8 +16,8 @@ from holdfast.cli.errors import run_async
 from holdfast.cli.formatting import format_late_write, format_record
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
-from holdfast.reading.small_files import lines_of
-from holdfast.reading.spelling import as_seen
+from holdfast.reading.small_files import open_text_file
+from holdfast.reading.spelling import normalize_text
 from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Tampered, verify
 
@@ -43,7 +43,7 @@ class TimestampType(click.ParamType[datetime]):
         """Parse the argument into a timezone-aware datetime, or raise a usage error."""
         if isinstance(value, datetime):
             return value
-        moment = _parse_timestamp(as_seen(value))
+        moment = _parse_timestamp(normalize_text(value))
         if moment is None:
             self.fail(
                 f"{value!r} is not a valid time; use 2026-11-24, 2026-11-24T09:30 (UTC), 2026-11-24T09:30+01:00, or Unix "
@@ -178,7 +178,7 @@ def verify_export(file: Path, as_json: bool) -> None:
 
 def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
     try:
-        with lines_of(file) as lines:
+        with open_text_file(file) as lines:
             return verify(lines)
     except NotText as error:
         fail(f"{file} {error}", exit_codes.FAILED)

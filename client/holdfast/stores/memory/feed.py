@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.errors import NoLongerKept
-from holdfast.protocol.watching import dropped, events_under
-from holdfast.results.records import record_of
+from holdfast.protocol.watching import events_dropped_problem, filter_events_by_prefix
+from holdfast.results.records import parse_event_record
 from holdfast.table import NoLongerKept as Dropped
 
 if TYPE_CHECKING:
@@ -48,12 +48,12 @@ class MemoryFeed:
                 records = self._node.read(self._read_batch)
             except Dropped:
                 first_revision = self._node.read(lambda machine: machine.event_log.first_revision)
-                detail = dropped(first_revision).detail
+                detail = events_dropped_problem(first_revision).detail
                 raise NoLongerKept(detail, detail=detail, first_revision=first_revision) from None
             if records:
-                events = events_under(self._prefixes, records)
+                events = filter_events_by_prefix(self._prefixes, records)
                 self.revision = records[-1].revision
-                return [record_of(msgspec.to_builtins(each)) for each in events]
+                return [parse_event_record(msgspec.to_builtins(each)) for each in events]
             with self._keeper:  # expiries produce events too
                 await self._has_new_events.wait()
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
-from holdfast.stores.waiting import event_or_time
+from holdfast.stores.waiting import wait_for_event_or_deadline
 from holdfast.table import (
     Acquire,
     Entry,
@@ -32,7 +32,7 @@ from holdfast.table import (
     ReleaseWithOutcome,
     Withdraw,
 )
-from holdfast.table.levels import HIGHEST
+from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -230,7 +230,7 @@ class MemoryNode:
         operations = () if operation is None else ((Origin(NODE_NAME, BOOT, sequence), operation),)
         last_revision = machine.event_log.last_revision
         own: Outcome | None = None
-        entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST)
+        entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST_LEVEL)
         for origin, outcome in machine.apply(entry):
             if operation is not None and origin.sequence == sequence:
                 own = outcome
@@ -318,6 +318,8 @@ class ExpiryTimer:
         try:
             while self._waiter_count:
                 earlier.clear()
-                await event_or_time(earlier, self._node.clock, self._node.next_deadline())
+                await wait_for_event_or_deadline(
+                    earlier, self._node.clock, self._node.next_deadline()
+                )
         finally:
             self._node.remove_deadline_listener(handle)

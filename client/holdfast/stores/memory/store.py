@@ -40,12 +40,12 @@ _tables_mutex = threading.Lock()
 
 def open_memory(address: StoreAddress, clock: Clock) -> MemoryTransport:
     """Return a transport to the lock table at a `memory://` address; raise `ValueError` if its file is unusable."""
-    node = node_of(address.url)
+    node = get_memory_node(address.url)
     node.raise_floor(address.fence_floor)
     return MemoryTransport(node, clock)
 
 
-def node_of(url: str) -> MemoryNode:
+def get_memory_node(url: str) -> MemoryNode:
     """Return the lock table at a `memory://` URL, creating it on first use; raise `ValueError` if its file is unusable."""
     path = memory_file(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]

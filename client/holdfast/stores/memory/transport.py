@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.attempts import Answer, NoAnswer
 from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
     Call,
     check_field_types,
-    problem_of,
+    problem_for_outcome,
 )
 from holdfast.protocol.export import export
 from holdfast.protocol.history_search import HistorySearch
 from holdfast.protocol.history_views import HistoryPage, explanation_view, record_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import StatusBody
-from holdfast.protocol.watching import begin_after, dropped
+from holdfast.protocol.watching import events_dropped_problem, validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import MemoryFeed, MemoryStream
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
@@ -58,7 +58,7 @@ class MemoryTransport:
         self._expiry_timer = ExpiryTimer(node)
         self._is_closed = False
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the lock table and return its response."""
         self._check_open()
         sent_at = self._clock.now()
@@ -72,15 +72,15 @@ class MemoryTransport:
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
-            raise NoAnswer(f"{endpoint} did not respond within {seconds:.3g} s") from error
-        return Answer(msgspec.to_builtins(body), sent_at, endpoint)
+            raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
+        return Response(msgspec.to_builtins(body), sent_at, endpoint)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> MemoryFeed:
         """Open a feed of the table's events under `prefix`."""
         begin = self._read_or_refuse(
-            endpoint, lambda machine: begin_after(machine.event_log, after)
+            endpoint, lambda machine: validate_start_revision(machine.event_log, after)
         )
         return MemoryFeed(self._node, self._expiry_timer, prefix, begin)
 
@@ -118,7 +118,7 @@ class MemoryTransport:
                     outcome = await node.wait(outcome)
         if isinstance(outcome, call.success):
             return call.answer(outcome)
-        raise problem_of(outcome, session_ref)
+        raise problem_for_outcome(outcome, session_ref)
 
     async def _execute_read(self, request: Request) -> msgspec.Struct | dict[str, Any]:
         """Execute a read-only request; may raise `Problem`."""
@@ -165,7 +165,7 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
 def _export(machine: Machine, after: int) -> Iterator[bytes]:
     event_log = machine.event_log
     if 0 < after < event_log.first_revision - 1:
-        raise dropped(event_log.first_revision)
+        raise events_dropped_problem(event_log.first_revision)
     return export(event_log, NODE_NAME, after)
 
 

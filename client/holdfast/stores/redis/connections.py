@@ -18,7 +18,7 @@ from redis.asyncio import ConnectionPool
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from holdfast.connection.attempts import NotSent
+from holdfast.connection.transport import NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -15,7 +15,7 @@ VERSION: Final = "holdfast_version:"
 """The prefix of the INFO line that only a Holdfast node returns."""
 
 
-async def version_behind(url: str) -> str | None:
+async def detect_holdfast_version(url: str) -> str | None:
     """Return the Holdfast version at a Redis URL, or None for a real Redis. Raise `ConnectionError` if unreachable."""
     pool = create_pool(url)
     try:

@@ -1,7 +1,7 @@
 """A lock store on a single Redis primary.
 
 Invariants:
-* No connection: `NotSent`. If the connection fails after a script was sent: `NoAnswer`, because it may have run. If the server
+* No connection: `NotSent`. If the connection fails after a script was sent: `NoResponse`, because it may have run. If the server
   answers instead of running the script (it is loading, a replica, out of memory), the call took no effect and fails at once.
 * A server that may evict these keys is refused when a session is opened, because no lock would be safe there.
 * The server may still lose data: it restarts empty, or a replica without the last grants takes over. A renewal detects this,
@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Any, Final
 from redis.asyncio import Redis
 from redis.exceptions import NoScriptError, RedisError
 
-from holdfast.connection.http import NoAnswer, NotSent
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.results.locks import Previous
 from holdfast.stores.base import (
-    Ask,
     Granted,
     HolderView,
     LockView,
     Refusal,
+    StoreAcquire,
     WaiterView,
     overloaded,
     session_gone,
@@ -135,7 +135,7 @@ class RedisStore:
         check_server, self._has_checked_server = not self._has_checked_server, True
         try:
             found = await self._call("open", session, ttl_ms, owner or "", int(check_server))
-        except NoAnswer as error:
+        except NoResponse as error:
             # A Holdfast node's Redis port cannot run these scripts.
             if await is_holdfast_redis_port(self._pool):
                 raise Unsuitable(HOLDFAST_PORT_ERROR.format(self._shown)) from error
@@ -171,7 +171,7 @@ class RedisStore:
         self._granted.ended(session)
         return [int(each) for each in (await self._call("close", session))["released"]]
 
-    async def acquire(self, request: Ask) -> Granted:
+    async def acquire(self, request: StoreAcquire) -> Granted:
         """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
         is_queued = (request.session, request.request_id) in self._wakes.by_request
         number, ends_at = 0, 0.0
@@ -267,7 +267,7 @@ class RedisStore:
         await self._pool.disconnect()
 
     async def _call(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
-        """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoAnswer` on failure."""
+        """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""
         try:
             found = await self._run(script, arguments)
         except CommandRejected as error:
@@ -318,7 +318,7 @@ class RedisStore:
                 and (known := classify_script_error(error)) is not None
             ):
                 raise known from error
-            raise NoAnswer(f"{self._shown}: {type(error).__name__}: {error}") from error
+            raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
 
     def _refusal_of(self, error: CommandRejected) -> Refusal:
         """Convert a Redis rejection to a refusal that the client does not retry."""

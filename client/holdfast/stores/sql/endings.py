@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Row
 
-    from holdfast.stores.base import Done
+    from holdfast.stores.base import DoneResult
 
 SWEPT_PER_RECORD: Final = 8
 """Expired done records that are deleted for each new one: more than one, so that a backlog shrinks under any load."""
@@ -74,7 +74,7 @@ def end_hold(connection: Connection, session: str, token: int, outcome: str) -> 
 
 
 def complete(
-    connection: Connection, session: str, token: int, done: Done, named: Sequence[str] | None
+    connection: Connection, session: str, token: int, done: DoneResult, named: Sequence[str] | None
 ) -> int:
     """End a hold, close its named keys as done, and return the milliseconds of retention left."""
     require_records(connection)
@@ -111,7 +111,7 @@ def complete(
     return done.retain_ms
 
 
-def resolve(connection: Connection, key: str, token: int, done: Done | None) -> bool:
+def resolve(connection: Connection, key: str, token: int, done: DoneResult | None) -> bool:
     """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve.
 
     The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
@@ -159,7 +159,7 @@ def _attempt_of(connection: Connection, keys: Sequence[str], token: int) -> Row[
     return next((each for each in found if each.token == token), None)
 
 
-def _repeat_complete(connection: Connection, session: str, token: int, done: Done) -> int:
+def _repeat_complete(connection: Connection, session: str, token: int, done: DoneResult) -> int:
     """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
     record = records.read_completed(connection, session, token)
     if record is not None:

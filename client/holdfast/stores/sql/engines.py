@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
 
-READS: Final = "holdfast_reads"
+READ_ONLY_OPTION: Final = "holdfast_reads"
 """The name of the execution option that marks a transaction as read-only."""
 READ_ONLY_STATE: Final = "25006"
 """The PostgreSQL SQLSTATE for a write in a read-only transaction."""
@@ -194,7 +194,7 @@ def diagnose_open_failure(url: URL) -> str | None:
 
 
 def _begin_sqlite(connection: Connection) -> None:
-    reads = connection.get_execution_options().get(READS, False)
+    reads = connection.get_execution_options().get(READ_ONLY_OPTION, False)
     connection.exec_driver_sql("BEGIN" if reads else "BEGIN IMMEDIATE")
 
 
@@ -204,7 +204,7 @@ def get_file_identity(connection: Connection) -> files.Identity:
     return identity
 
 
-def state_of(error: DBAPIError) -> str:
+def get_sqlstate(error: DBAPIError) -> str:
     """Return the SQLSTATE of a database error, or an empty string if the driver gives none."""
     return str(getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None) or "")
 
@@ -215,7 +215,7 @@ def is_refused_commit(error: DBAPIError) -> bool:
         return False
     if getattr(error.orig, "sqlite_errorcode", None) in (_SQLITE_BUSY, _SQLITE_FULL):
         return True
-    return state_of(error).startswith(_REFUSED_COMMITS)
+    return get_sqlstate(error).startswith(_REFUSED_COMMITS)
 
 
 def is_configuration_error(error: Exception) -> bool:
@@ -230,5 +230,6 @@ def is_configuration_error(error: Exception) -> bool:
 def is_disk_full(error: DBAPIError) -> bool:
     """Return whether a database error means that the disk is full."""
     return (
-        getattr(error.orig, "sqlite_errorcode", None) == _SQLITE_FULL or state_of(error) == "53100"
+        getattr(error.orig, "sqlite_errorcode", None) == _SQLITE_FULL
+        or get_sqlstate(error) == "53100"
     )

@@ -17,7 +17,7 @@ from sqlalchemy import MetaData, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql.engines import state_of
+from holdfast.stores.sql.engines import get_sqlstate
 from holdfast.stores.sql.schema import locks, records
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def add_records(connection: Connection) -> None:
             for grant in connection.execute(_GRANTS).scalars().all():
                 connection.exec_driver_sql(grant, execution_options={"no_parameters": True})
     except DBAPIError as error:
-        if state_of(error) not in _DDL_DENIED:
+        if get_sqlstate(error) not in _DDL_DENIED:
             raise
         log.info("cannot create %s, so only plain locks work: %s", records.name, error.orig)
 

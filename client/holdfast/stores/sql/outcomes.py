@@ -16,10 +16,10 @@ from holdfast.stores.base import (
     REQUEST_ID_REUSED_MESSAGE,
     REQUEST_ID_SETTLED_MESSAGE,
     REQUESTS_REMEMBERED_MAX,
-    Ask,
     Granted,
     HolderView,
     Refusal,
+    StoreAcquire,
     not_held,
     request_conflict,
     too_many_requests,
@@ -53,7 +53,9 @@ def read_request(connection: Connection, session: str, request_id: int) -> Row[A
     return check_alive(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
 
 
-def replay_outcome(connection: Connection, request: Ask, known: Row[Any]) -> Granted | None:
+def replay_outcome(
+    connection: Connection, request: StoreAcquire, known: Row[Any]
+) -> Granted | None:
     """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
     if known.fingerprint is not None and known.fingerprint != request.fingerprint:
         raise request_conflict(REQUEST_ID_REUSED_MESSAGE)
@@ -119,7 +121,7 @@ def how_ended(connection: Connection, session: str, token: int) -> str | None:
     return "completed" if request.state == "done" else "released"
 
 
-def delete_settled_requests(connection: Connection, request: Ask) -> None:
+def delete_settled_requests(connection: Connection, request: StoreAcquire) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     connection.execute(
         update(sessions)
@@ -135,7 +137,9 @@ def delete_settled_requests(connection: Connection, request: Ask) -> None:
     )
 
 
-def insert_request(connection: Connection, request: Ask, state: str, **values: Any) -> None:
+def insert_request(
+    connection: Connection, request: StoreAcquire, state: str, **values: Any
+) -> None:
     """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
     if request.request_id - request.settled > REQUESTS_REMEMBERED_MAX:
         raise too_many_requests()
@@ -149,7 +153,7 @@ def insert_request(connection: Connection, request: Ask, state: str, **values: A
     connection.execute(_INSERT, row | values)
 
 
-def update_request(connection: Connection, request: Ask, **values: Any) -> None:
+def update_request(connection: Connection, request: StoreAcquire, **values: Any) -> None:
     """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)

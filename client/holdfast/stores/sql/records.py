@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Insert, Row
 
-    from holdfast.stores.base import Ask, Refusal
+    from holdfast.stores.base import Refusal, StoreAcquire
     from holdfast.table.outcomes import ClosedBy, Ended
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
@@ -106,7 +106,7 @@ def closure_of(record: Row[Any]) -> ClosedView:
 
 
 def refusal_for(
-    request: Ask, found: Mapping[str, Row[Any]], held: Collection[int]
+    request: StoreAcquire, found: Mapping[str, Row[Any]], held: Collection[int]
 ) -> Refusal | None:
     """Return the refusal that a done record or attempt causes for an acquire, or None. `held` lists the active tokens."""
     for key in request.keys:

@@ -4,7 +4,7 @@ Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
 * No connection: `NotSent`. A transaction that fails before its COMMIT is rolled back and took no effect. It is repeated (a
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
-  `NoAnswer`, except if the database reports a rollback.
+  `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and the others may have (`schema.create`).
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
@@ -25,14 +25,14 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from holdfast.connection.http import NoAnswer, NotSent
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.base import (
     RETRY_AFTER_MS,
-    Ask,
-    Done,
+    DoneResult,
     Granted,
     LockView,
     Refusal,
+    StoreAcquire,
     overloaded,
     session_gone,
 )
@@ -49,7 +49,7 @@ from holdfast.stores.sql import (
     sweeping,
     transactions,
 )
-from holdfast.stores.sql.engines import READS
+from holdfast.stores.sql.engines import READ_ONLY_OPTION
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import Queued, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
@@ -165,7 +165,7 @@ class SqlStore:
         self._granted.ended(session)
         return await self._run(partial(session_calls.close, session=session))
 
-    async def acquire(self, request: Ask) -> Granted:
+    async def acquire(self, request: StoreAcquire) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
         async def poll(first: bool) -> Granted | Queued:
@@ -202,7 +202,7 @@ class SqlStore:
         await self._run(partial(endings.release, session=session, token=token, outcome=outcome))
 
     async def complete(
-        self, session: str, token: int, done: Done, keys: Sequence[str] | None
+        self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold, store its result, and return the remaining retention in milliseconds."""
         # A worker can keep one session for months, and each of its jobs leaves a row in `holdfast_locks`.
@@ -214,7 +214,7 @@ class SqlStore:
             partial(endings.complete, session=session, token=token, done=done, named=keys)
         )
 
-    async def resolve(self, key: str, token: int, done: Done | None) -> bool:
+    async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
         return await self._run(partial(endings.resolve, key=key, token=token, done=done))
 
@@ -338,7 +338,7 @@ class SqlStore:
         self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
     ) -> T:
         try:
-            connection = self._engine.connect().execution_options(**{READS: read_only})
+            connection = self._engine.connect().execution_options(**{READ_ONLY_OPTION: read_only})
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
             reason = engines.diagnose_open_failure(self._engine.url)
             raise NotSent(
@@ -360,7 +360,7 @@ class SqlStore:
             except SQLAlchemyError as error:
                 if isinstance(error, DBAPIError) and engines.is_refused_commit(error):
                     raise self._classify_error(error) from error
-                raise NoAnswer(
+                raise NoResponse(
                     f"{self._shown}, in the middle of COMMIT: {_describe_driver_error(error)}"
                 ) from error
             return outcome
@@ -382,7 +382,7 @@ class SqlStore:
         """Delete obsolete rows, logging any failure instead of raising it."""
         try:
             self._transact_with_retry(sweeping.sweep)
-        except (NotSent, NoAnswer, Refusal, SQLAlchemyError) as error:
+        except (NotSent, NoResponse, Refusal, SQLAlchemyError) as error:
             log.info("could not delete obsolete rows from the lock tables: %s", error)
 
 

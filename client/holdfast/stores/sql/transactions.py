@@ -28,10 +28,10 @@ from sqlalchemy import and_, delete, func, insert, select, update
 from holdfast.stores.base import (
     PREVIOUS_HOLDS_RETAINED,
     REQUEST_ID_SETTLED_MESSAGE,
-    Ask,
     Granted,
     HolderView,
     Refusal,
+    StoreAcquire,
     held,
     request_conflict,
     wait_timed_out,
@@ -61,7 +61,9 @@ if TYPE_CHECKING:
 # -- acquire
 
 
-def acquire(connection: Connection, request: Ask, first: bool) -> Granted | Queued | Refusal:
+def acquire(
+    connection: Connection, request: StoreAcquire, first: bool
+) -> Granted | Queued | Refusal:
     """Grant, queue or refuse an acquire in one transaction.
 
     `first` marks a new call from the client, which may extend the wait, as opposed to a poll.
@@ -105,7 +107,7 @@ def acquire(connection: Connection, request: Ask, first: bool) -> Granted | Queu
     return _continue_or_time_out(connection, request, waits, first)
 
 
-def peek_waiter(connection: Connection, request: Ask) -> Queued | None:
+def peek_waiter(connection: Connection, request: StoreAcquire) -> Queued | None:
     """Return a waiter's queue state if it is certainly still blocked, or None if `acquire` must decide.
 
     This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
@@ -157,7 +159,7 @@ def _blocked_ms(holders: Iterable[HolderView], ahead: Iterable[Row[Any]]) -> int
 
 def _grant(
     connection: Connection,
-    request: Ask,
+    request: StoreAcquire,
     owner: str | None,
     number: int | None,
     free: Mapping[str, Previous | None],
@@ -182,7 +184,9 @@ def _grant(
     return granted
 
 
-def _refuse(connection: Connection, request: Ask, number: int | None, refusal: Refusal) -> Refusal:
+def _refuse(
+    connection: Connection, request: StoreAcquire, number: int | None, refusal: Refusal
+) -> Refusal:
     """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
     if number is None:
         outcomes.insert_request(
@@ -197,7 +201,7 @@ def _refuse(connection: Connection, request: Ask, number: int | None, refusal: R
     return refusal
 
 
-def _write_hold(connection: Connection, request: Ask, owner: str | None) -> int:
+def _write_hold(connection: Connection, request: StoreAcquire, owner: str | None) -> int:
     """Write a new hold to the locked key rows and return its token."""
     names = {"some_keys": request.keys, "a_session": request.session, "an_owner": owner}
     if len(request.keys) == 1 and connection.dialect.name == "postgresql":
@@ -210,7 +214,11 @@ def _write_hold(connection: Connection, request: Ask, owner: str | None) -> int:
 
 
 def _enqueue(
-    connection: Connection, request: Ask, owner: str | None, blocked_ms: int | None, before: int
+    connection: Connection,
+    request: StoreAcquire,
+    owner: str | None,
+    blocked_ms: int | None,
+    before: int,
 ) -> Queued:
     number = _next_counter_value(connection, "number")
     names = json.dumps(request.keys, ensure_ascii=False)
@@ -228,7 +236,7 @@ def _enqueue(
 
 
 def _continue_or_time_out(
-    connection: Connection, request: Ask, waits: Queued, first: bool
+    connection: Connection, request: StoreAcquire, waits: Queued, first: bool
 ) -> Queued | Refusal:
     """Keep a waiter queued, extending its deadline on a new call, or refuse it if its wait has timed out."""
     mine = queue.c.number == waits.number

@@ -48,7 +48,7 @@ def init(file: Path) -> None:
     from holdfast_coordinator.config import default_file
 
     try:
-        default_file.write(file)
+        default_file.write_default_config(file)
     except FileExistsError:
         fail(f"{file} already exists and was not overwritten", exit_codes.FAILED)
     except OSError as error:
@@ -76,7 +76,7 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     """
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
-    warnings = [*loaded.warnings, *loaded.check_certificates_here()]
+    warnings = [*loaded.warnings, *loaded.check_local_certificates()]
     nodes = list_local_nodes(loaded)
     print_warnings(warnings)
     if as_json:
@@ -84,14 +84,14 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
         payload = {
             "cluster": loaded.cluster,
             "nodes": names,
-            "survives": loaded.survives,
+            "survives": loaded.failures_tolerated,
             "ok": True,
         }
         print_json({**payload, "warnings": warnings})
         return
     click.echo(
         f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, "
-        f"{_format_fault_tolerance(loaded.survives)}"
+        f"{_format_fault_tolerance(loaded.failures_tolerated)}"
     )
     for node in nodes:
         addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)

@@ -33,7 +33,7 @@ def inspect(file: Path, as_json: bool) -> None:
     from holdfast_coordinator.node import compaction
 
     try:
-        found = compaction.inspect(file)
+        found = compaction.inspect_snapshot(file)
     except (ValueError, OSError) as error:
         fail(f"{file}: {error}", exit_codes.FAILED)
     print_verified(file, found, as_json=as_json)

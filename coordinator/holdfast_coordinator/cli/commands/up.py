@@ -18,7 +18,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.connection import ENDPOINTS_DEFAULT
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, redirect_to_devnull
-from holdfast.runtime.signals import answered
+from holdfast.runtime.signals import signals_to_handle
 from holdfast_coordinator.cli.config_loading import (
     CONFIG_FILE_NAME,
     config_option,
@@ -114,7 +114,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
         return explicit_path
     here = Path(CONFIG_FILE_NAME)
     try:
-        return here if here.exists() else default_file.kept_with_data(DATA_FOLDER)
+        return here if here.exists() else default_file.ensure_config_in(DATA_FOLDER)
     except OSError as error:
         fail(
             f"{DATA_FOLDER}: {error.strerror}; holdfast up keeps its data there, so run it in a writable directory",
@@ -136,7 +136,7 @@ async def _supervise(
         report = _ignore_closed_stdout(report)
         supervisor = Supervisor([node.name for node in nodes], launcher, report, restart=restart)
         loop = asyncio.get_running_loop()
-        for number in answered(STOP_SIGNALS):
+        for number in signals_to_handle(STOP_SIGNALS):
             loop.add_signal_handler(number, supervisor.request_stop)
         return await supervisor.run()
 

@@ -13,8 +13,8 @@ from aiohttp import hdrs, web
 from holdfast.protocol.bearer import BEARER_BYTES_MAX
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
-from holdfast_coordinator.access import EVERYBODY, Access, Identity
-from holdfast_coordinator.config.certificates import names_of
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry
+from holdfast_coordinator.config.certificates import subject_alt_names
 from holdfast_coordinator.http.auth.audit import audit_request
 from holdfast_coordinator.http.auth.rights import (
     ROUTE_ACCESS_RULES,
@@ -52,7 +52,7 @@ def get_route_name(request: web.Request) -> str | None:
     return f"{method} {resource.canonical}"
 
 
-def create_auth_middleware(access: Access | None) -> Middleware:
+def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
     """Create the middleware that authenticates, authorizes and audits each request."""
 
     @web.middleware
@@ -60,7 +60,11 @@ def create_auth_middleware(access: Access | None) -> Middleware:
         call = get_route_name(request)
         if call is not None:
             reject_cross_origin(request.headers)
-            identity = EVERYBODY if access is None else authenticate_request(access, request, call)
+            identity = (
+                UNRESTRICTED_IDENTITY
+                if access is None
+                else authenticate_request(access, request, call)
+            )
             request[IDENTITY_REQUEST_KEY] = identity
             rule = ROUTE_ACCESS_RULES.get(call)
             if rule is not None and rule.audited:
@@ -73,7 +77,7 @@ def create_auth_middleware(access: Access | None) -> Middleware:
     return check_access
 
 
-def authenticate_request(access: Access, request: web.Request, call: str) -> Identity:
+def authenticate_request(access: IdentityRegistry, request: web.Request, call: str) -> Identity:
     """Return the identity behind a request's credentials, or the anonymous identity for a public route.
 
     Raises:
@@ -81,20 +85,20 @@ def authenticate_request(access: Access, request: web.Request, call: str) -> Ide
     """
     rule = ROUTE_ACCESS_RULES.get(call)
     if rule is not None and rule.scope is AccessScope.NOBODY:
-        return EVERYBODY
+        return UNRESTRICTED_IDENTITY
     if access.metrics_open and call == "GET /metrics":
-        return EVERYBODY
+        return UNRESTRICTED_IDENTITY
     authorization = request.headers.getall(hdrs.AUTHORIZATION, [])
     transport = request.transport
     certificate = None if transport is None else transport.get_extra_info("peercert")
-    identity = find(access, authorization, certificate)
+    identity = find_identity(access, authorization, certificate)
     if identity is None:
         raise build_unauthenticated_error()
     return identity
 
 
-def find(
-    access: Access, authorization: list[str], certificate: Mapping[str, Any] | None
+def find_identity(
+    access: IdentityRegistry, authorization: list[str], certificate: Mapping[str, Any] | None
 ) -> Identity | None:
     """Look up the identity for an Authorization header or a verified client certificate, or return None."""
     if authorization:
@@ -105,11 +109,11 @@ def find(
         token_bytes = token.encode("utf-8", "surrogateescape")
         if not token_bytes or len(token_bytes) > BEARER_BYTES_MAX:
             return None
-        return access.of_bearer(token_bytes)
+        return access.identify_by_token(token_bytes)
     if certificate:
         entries = certificate.get("subjectAltName", ())
         uris = [value for kind, value in entries if kind == "URI"]
-        return access.of_certificate([*names_of(certificate), *uris])
+        return access.identify_by_certificate([*subject_alt_names(certificate), *uris])
     return None
 
 

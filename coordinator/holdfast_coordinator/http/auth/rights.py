@@ -128,11 +128,13 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
         return
     if rule.scope is AccessScope.ALL:
         if not all(
-            identity.may_all(each) for each in (right, rule.additional_right) if each is not None
+            identity.can_access_all_keys(each)
+            for each in (right, rule.additional_right)
+            if each is not None
         ):
             raise build_forbidden_error()
-    elif not identity.has(right) or (
-        keys is not None and not all(identity.may(right, key) for key in keys)
+    elif not identity.has_right(right) or (
+        keys is not None and not all(identity.can_access(right, key) for key in keys)
     ):
         raise build_forbidden_error()
 
@@ -141,7 +143,7 @@ def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:
     """Return whether `identity` may use a route on every possible key."""
     rule = ROUTE_ACCESS_RULES[call]
     rights = (right for right in (rule.right, rule.additional_right) if right is not None)
-    return all(identity.may_all(right) for right in rights)
+    return all(identity.can_access_all_keys(right) for right in rights)
 
 
 def get_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
@@ -150,7 +152,7 @@ def get_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
     Raises:
         Problem: The identity may read nothing under `prefix`, whether or not such keys exist (403).
     """
-    within = identity.within(Right.READ, prefix)
+    within = identity.permitted_prefixes(Right.READ, prefix)
     if not within:
         raise build_forbidden_error()
     return within

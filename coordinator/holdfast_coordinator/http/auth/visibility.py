@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from holdfast.protocol.history_views import ExplanationView
-    from holdfast.protocol.views import BlockedView, LockState, QueuedView
+    from holdfast.protocol.views import DeadlockEdgeView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
 
 WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
@@ -24,12 +24,12 @@ WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
 
 def filter_readable_keys(identity: Identity, keys: Iterable[str]) -> list[str]:
     """Return the lock keys that `identity` may read."""
-    return [key for key in keys if identity.may(Right.READ, key)]
+    return [key for key in keys if identity.can_access(Right.READ, key)]
 
 
 def redact_lock_state(identity: Identity, lock: LockState) -> LockState:
     """Return a lock's state without the waiters' keys that `identity` may not read."""
-    if identity.may_all(Right.READ):
+    if identity.can_access_all_keys(Right.READ):
         return lock
     waiters = [_redact_waiter(identity, waiter) for waiter in lock.waiters]
     return msgspec.structs.replace(lock, waiters=waiters)
@@ -37,23 +37,25 @@ def redact_lock_state(identity: Identity, lock: LockState) -> LockState:
 
 def redact_explanation(identity: Identity, explanation: ExplanationView) -> ExplanationView:
     """Return a lock's explanation without the keys and blockers that `identity` may not read."""
-    if identity.may_all(Right.READ):
+    if identity.can_access_all_keys(Right.READ):
         return explanation
     waiters = []
     for waiter in explanation.waiters:
-        waits_for = [each for each in waiter.waits_for if identity.may(Right.READ, each.key)]
+        waits_for = [each for each in waiter.waits_for if identity.can_access(Right.READ, each.key)]
         waiters.append(
             msgspec.structs.replace(_redact_waiter(identity, waiter), waits_for=waits_for)
         )
     return msgspec.structs.replace(explanation, waiters=waiters)
 
 
-def redact_deadlock_cycle(identity: Identity, cycle: Sequence[BlockedView]) -> list[BlockedView]:
+def redact_deadlock_cycle(
+    identity: Identity, cycle: Sequence[DeadlockEdgeView]
+) -> list[DeadlockEdgeView]:
     """Return the steps of a deadlock cycle whose keys `identity` may acquire or read."""
     return [
         step
         for step in cycle
-        if identity.may(Right.ACQUIRE, step.key) or identity.may(Right.READ, step.key)
+        if identity.can_access(Right.ACQUIRE, step.key) or identity.can_access(Right.READ, step.key)
     ]
 
 

@@ -15,7 +15,11 @@ from aiohttp import web
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
-from holdfast_coordinator.http.routes.calls import Calls, define_post_route, parse_query
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
+    define_post_route,
+    parse_query,
+)
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
@@ -35,7 +39,7 @@ _RESPONSE_HEADERS: Final = {
 class BackupHandlers:
     """The HTTP handler for downloading a backup."""
 
-    def __init__(self, context: Calls, slow_reader_seconds: float) -> None:
+    def __init__(self, context: HandlerContext, slow_reader_seconds: float) -> None:
         self._context = context
         self._slow_reader_seconds = slow_reader_seconds
         self._is_sending = False
@@ -46,7 +50,7 @@ class BackupHandlers:
 
     async def download_backup(self, request: web.Request) -> web.StreamResponse:
         """Create a backup and stream it to the client, allowing one download at a time."""
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
         if self._is_sending:
             raise Problem(
                 Code.OVERLOADED, "this node is sending a backup to another client; retry later"

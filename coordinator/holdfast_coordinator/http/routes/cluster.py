@@ -12,8 +12,8 @@ from holdfast.wire import Code
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
 from holdfast_coordinator.http.auth.rights import build_forbidden_error
-from holdfast_coordinator.http.routes.calls import (
-    Calls,
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
     build_response,
     define_post_route,
     parse_query,
@@ -40,7 +40,7 @@ Hashing blocks the node for about 5 microseconds per record: 0.1 s at this limit
 class ClusterHandlers:
     """HTTP handlers for cluster status, administration and monitoring."""
 
-    def __init__(self, context: Calls, openapi: bytes) -> None:
+    def __init__(self, context: HandlerContext, openapi: bytes) -> None:
         self._context = context
         self._openapi = openapi
 
@@ -60,23 +60,23 @@ class ClusterHandlers:
 
     async def get_cluster_status(self, request: web.Request) -> web.Response:
         """Respond with the cluster's status and, if an administrator requests it, a hash of the lock table."""
-        values = parse_query(request, queries.CLUSTER)
+        values = parse_query(request, queries.CLUSTER_PARAMETERS)
         wants_hash = queries.wants_state_hash(values)
-        if wants_hash and not get_identity(request).may_all(Right.ADMIN):
+        if wants_hash and not get_identity(request).can_access_all_keys(Right.ADMIN):
             raise build_forbidden_error()  # hashing blocks the node
-        machine = await self._context.node.whole()
+        machine = await self._context.node.readable_table()
         state_hash = _compute_state_hash(machine) if wants_hash else None
         # Do not await here: the hash must match the reported applied index.
         return build_response(request, build_cluster_view(self._context.node.status(), state_hash))
 
     async def get_node_report(self, request: web.Request) -> web.Response:
         """Respond with this node's diagnostic report."""
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
         return build_response(request, await read_node_report(self._context))
 
     async def step_down(self, request: web.Request) -> web.Response:
         """Transfer leadership to another node and respond with the new leader's name."""
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
         if request.body_exists:
             body = await read_body(request, bodies.decode_step_down)
             get_audit_fields(request).update(operations.step_down(body))
@@ -100,7 +100,7 @@ class ClusterHandlers:
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:
         """Reload the other nodes' addresses from the configuration and respond with their epoch."""
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
             epoch = await self._context.node.reload()
         return build_response(request, views.Reloaded(epoch))
@@ -126,16 +126,16 @@ class ClusterHandlers:
 
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
-        await self._context.node.whole()  # the collectors read the lock table
+        await self._context.node.readable_table()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._context.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
 
-async def read_node_report(context: Calls) -> NodeReportView:
+async def read_node_report(context: HandlerContext) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
     node = context.node
-    machine = await node.whole()
+    machine = await node.readable_table()
     return build_node_report_view(
         node.status(), node.report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
     )

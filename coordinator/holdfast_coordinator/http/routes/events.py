@@ -19,12 +19,12 @@ import msgspec
 from aiohttp import web
 
 from holdfast.protocol import fields, queries
-from holdfast.protocol.history_views import AtEvent, GoneEvent
-from holdfast.protocol.watching import begin_after, events_under
+from holdfast.protocol.history_views import StreamEndEvent, StreamStartEvent
+from holdfast.protocol.watching import filter_events_by_prefix, validate_start_revision
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import get_readable_prefixes
-from holdfast_coordinator.http.routes.calls import Calls, parse_query
+from holdfast_coordinator.http.routes.handler_context import HandlerContext, parse_query
 from holdfast_coordinator.http.server.chunked_response import (
     WRITE_CHUNK_BYTES,
     ChunkedResponse,
@@ -51,7 +51,9 @@ _encode_json = msgspec.json.Encoder().encode
 class EventHandlers:
     """The HTTP handler that streams lock events as server-sent events."""
 
-    def __init__(self, context: Calls, watchers: WatcherRegistry, timeouts: StreamTimeouts) -> None:
+    def __init__(
+        self, context: HandlerContext, watchers: WatcherRegistry, timeouts: StreamTimeouts
+    ) -> None:
         self._context = context
         self._node = context.node
         self._watchers = watchers
@@ -63,10 +65,12 @@ class EventHandlers:
 
     async def watch_events(self, request: web.Request) -> web.StreamResponse:
         """Stream the lock events under a key prefix, resuming after `Last-Event-ID` if present."""
-        values = parse_query(request, queries.EVENTS)
-        prefixes = get_readable_prefixes(get_identity(request), fields.prefix(values.get("prefix")))
-        after = queries.revision(values)
-        resumed = queries.last_event_id(request.headers.get(queries.LAST_EVENT_ID))
+        values = parse_query(request, queries.EVENTS_PARAMETERS)
+        prefixes = get_readable_prefixes(
+            get_identity(request), fields.validate_prefix(values.get("prefix"))
+        )
+        after = queries.parse_after_revision(values)
+        resumed = queries.parse_last_event_id(request.headers.get(queries.LAST_EVENT_ID))
         # A reconnecting client repeats its original URL, so Last-Event-ID takes precedence.
         after = await resolve_start_revision(self._context, after if resumed is None else resumed)
         watchers = self._watchers
@@ -81,8 +85,8 @@ class EventHandlers:
     ) -> web.StreamResponse:
         stream = ChunkedResponse(request, _RESPONSE_HEADERS, self._timeouts.slow_reader_seconds)
         await stream.send_headers()
-        event_log = (await self._node.whole()).event_log
-        at = AtEvent(after, event_log.first_revision, self._node.status().node)
+        event_log = (await self._node.readable_table()).event_log
+        at = StreamStartEvent(after, event_log.first_revision, self._node.status().node)
         try:
             await stream.send(encode_event("at", at, after))
             gone = await self._send_events(stream, prefixes, after)
@@ -95,7 +99,7 @@ class EventHandlers:
 
     async def _send_events(
         self, stream: ChunkedResponse, prefixes: tuple[str, ...], after: int
-    ) -> GoneEvent:
+    ) -> StreamEndEvent:
         """Send events and heartbeats until the stream must end, and return the final event that gives the reason.
 
         Raises:
@@ -125,22 +129,24 @@ class EventHandlers:
                         await watchers.wait_for_events(after)
         return await self._build_final_event("stopping", "this node is stopping: use another one")
 
-    async def _build_final_event(self, reason: str, detail: str) -> GoneEvent:
+    async def _build_final_event(self, reason: str, detail: str) -> StreamEndEvent:
         self._context.metrics.count_watch_ended(reason)
-        return GoneEvent(reason, detail, (await self._node.whole()).event_log.first_revision)
+        return StreamEndEvent(
+            reason, detail, (await self._node.readable_table()).event_log.first_revision
+        )
 
 
-async def resolve_start_revision(context: Calls, after: int | None) -> int:
+async def resolve_start_revision(context: HandlerContext, after: int | None) -> int:
     """Return the revision after which an event watch starts.
 
     Raises:
         Problem: The events following `after` were dropped, or the revision is not from this cluster.
     """
-    event_log = (await context.node.whole()).event_log
+    event_log = (await context.node.readable_table()).event_log
     if after is not None and after > event_log.last_revision:
         # Either this node lags behind the client's previous node, or the revision is from another cluster.
         event_log = (await context.barrier()).event_log
-    return begin_after(event_log, after)
+    return validate_start_revision(event_log, after)
 
 
 def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes:
@@ -152,7 +158,7 @@ def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes
 def _encode_event_chunks(records: Iterable[Record], prefixes: tuple[str, ...]) -> Iterator[bytes]:
     """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
     piece = bytearray()
-    for each in events_under(prefixes, records):
+    for each in filter_events_by_prefix(prefixes, records):
         piece += encode_event(each.kind, each, each.revision)
         if len(piece) >= WRITE_CHUNK_BYTES:
             yield bytes(piece)

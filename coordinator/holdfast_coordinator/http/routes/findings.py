@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.cli.cluster_poll import ClusterPoll
 from holdfast.cli.diagnosis import Finding, diagnose
-from holdfast.cli.rounds import Round
-from holdfast.results.reports import report_of
+from holdfast.results.reports import parse_node_report
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -25,7 +25,7 @@ def diagnose_node(report: Mapping[str, Any], now_ms: int) -> list[Finding]:
 
     `now_ms` is the Unix time in milliseconds, for checking certificate expiry.
     """
-    sample = Round((report_of(report, 0.0, 0.0),))
+    sample = ClusterPoll((parse_node_report(report, 0.0, 0.0),))
     found = [
         each
         for each in diagnose(sample, sample, now_ms=now_ms)

@@ -17,13 +17,13 @@ from holdfast.protocol.history_views import (
     record_view,
 )
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.views import aged
+from holdfast.protocol.views import mark_as_local_read
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys, redact_explanation
-from holdfast_coordinator.http.routes.calls import (
-    Calls,
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
     build_response,
     define_post_route,
     parse_query,
@@ -46,7 +46,7 @@ _EXPORT_HEADERS: Final = {
 class HistoryHandlers:
     """HTTP handlers for lock history, lock explanations and event log export."""
 
-    def __init__(self, context: Calls, slow_reader_seconds: float) -> None:
+    def __init__(self, context: HandlerContext, slow_reader_seconds: float) -> None:
         self._context = context
         self._slow_reader_seconds = slow_reader_seconds
 
@@ -62,14 +62,16 @@ class HistoryHandlers:
 
     async def explain_from_query(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the query string."""
-        values = parse_query(request, queries.EXPLAIN)
-        consistency = queries.consistency(values)
-        body = bodies.ExplainBody(queries.required(values, "key"))
+        values = parse_query(request, queries.EXPLAIN_PARAMETERS)
+        consistency = queries.parse_consistency(values)
+        body = bodies.ExplainBody(queries.require_parameter(values, "key"))
         return await self._respond_with_explanation(request, body, consistency)
 
     async def explain_from_body(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the request body."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         body = await read_body(request, bodies.decode_explain)
         return await self._respond_with_explanation(request, body, consistency)
 
@@ -93,18 +95,22 @@ class HistoryHandlers:
             await context.barrier()
         found = await context.run_in_time_slice(explanation)
         return build_response(
-            request, aged(found, node.lag_ms) if consistency == "local" else found
+            request, mark_as_local_read(found, node.lag_ms) if consistency == "local" else found
         )
 
     async def get_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the query string."""
-        values = parse_query(request, queries.HISTORY)
-        consistency = queries.consistency(values)
-        return await self._respond_with_history(request, queries.history(values), consistency)
+        values = parse_query(request, queries.HISTORY_PARAMETERS)
+        consistency = queries.parse_consistency(values)
+        return await self._respond_with_history(
+            request, queries.parse_history_query(values), consistency
+        )
 
     async def read_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the request body."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         body = await read_body(request, bodies.decode_history)
         return await self._respond_with_history(request, body, consistency)
 
@@ -120,7 +126,7 @@ class HistoryHandlers:
         search = HistorySearch(read)
         while not await context.run_in_time_slice(lambda machine: search.step(machine.event_log)):
             pass
-        event_log = (await node.whole()).event_log
+        event_log = (await node.readable_table()).event_log
         first, last = event_log.first_revision, event_log.last_revision
         records = [
             record_view(each, filter_readable_keys(identity, each.keys)) for each in search.found
@@ -133,7 +139,9 @@ class HistoryHandlers:
             )
         )
         page = HistoryPage(read.key, records, search.following, first, last, late)
-        return build_response(request, aged(page, node.lag_ms) if consistency == "local" else page)
+        return build_response(
+            request, mark_as_local_read(page, node.lag_ms) if consistency == "local" else page
+        )
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
@@ -141,7 +149,7 @@ class HistoryHandlers:
         Blocks are immutable, so those dropped during the export are still sent. Each block gets its own time slice,
         because a fast reader causes no pauses and converting a full log takes about one election timeout.
         """
-        after = queries.revision(parse_query(request, queries.EXPORT)) or 0
+        after = queries.parse_after_revision(parse_query(request, queries.EXPORT_PARAMETERS)) or 0
         event_log = (await self._context.barrier()).event_log
         if after + 1 < event_log.first_revision and after > 0:
             detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"

@@ -12,7 +12,7 @@ from holdfast import wire
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
 from holdfast_coordinator.http.auth.authentication import get_identity
-from holdfast_coordinator.http.routes.calls import (
+from holdfast_coordinator.http.routes.handler_context import (
     build_response,
     define_post_route,
     read_body_without_query,
@@ -21,7 +21,7 @@ from holdfast_coordinator.http.routes.calls import (
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from holdfast_coordinator.http.routes.calls import Calls, Handler
+    from holdfast_coordinator.http.routes.handler_context import Handler, HandlerContext
 
 SESSION_AND_HOLD_PATHS: Final = (
     "/sessions",
@@ -37,7 +37,7 @@ SESSION_AND_HOLD_PATHS: Final = (
 class SessionAndHoldHandlers:
     """HTTP handlers that open, renew and close sessions, and release, complete, checkpoint and cancel locks."""
 
-    def __init__(self, context: Calls) -> None:
+    def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     def routes(self) -> list[web.RouteDef]:

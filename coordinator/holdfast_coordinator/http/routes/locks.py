@@ -16,26 +16,26 @@ from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
-from holdfast.table.scanning import IN_USE, Scan, closed_by
+from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
 from holdfast_coordinator.http.auth.ownership import scope_to_identity
 from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
 from holdfast_coordinator.http.auth.visibility import redact_lock_state
-from holdfast_coordinator.http.routes.calls import (
-    Calls,
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
     build_response,
     define_post_route,
     parse_query,
     read_body,
     read_body_without_query,
 )
-from holdfast_coordinator.http.server.rate_limits import ask_rates
+from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
-    from holdfast_coordinator.http.server.rate_limits import Rates
+    from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
 HOLDERS_AND_WAITERS_PER_PAGE_MAX: Final = 3_000
 """Number of holders and waiters at which a page of locks is cut short; building that many takes about 10 ms."""
@@ -44,7 +44,7 @@ HOLDERS_AND_WAITERS_PER_PAGE_MAX: Final = 3_000
 class LockHandlers:
     """HTTP handlers that acquire, inspect, force-release and resolve locks."""
 
-    def __init__(self, context: Calls, rates: Rates) -> None:
+    def __init__(self, context: HandlerContext, rates: RateLimiter) -> None:
         self._context = context
         self._rates = rates
 
@@ -76,8 +76,10 @@ class LockHandlers:
         outcome = "cancelled"  # recorded if the client disconnects
         try:
             if self._rates:
-                ask_rates(
-                    self._rates, await context.node.whole(), scope_to_identity(identity, operation)
+                enforce_rate_limits(
+                    self._rates,
+                    await context.node.readable_table(),
+                    scope_to_identity(identity, operation),
                 )
             granted = await context.submit(identity, operation, Granted)
             outcome = "granted"
@@ -90,12 +92,12 @@ class LockHandlers:
 
     async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""
-        report = operations.late_write(
+        report = operations.validate_late_write(
             await read_body_without_query(request, bodies.decode_late_write)
         )
         authorize(get_identity(request), "POST /v1/locks/late-write", (report.key,))
         self._context.late_writes.record_report(report)
-        return build_response(request, views.NotedView(noted=True))
+        return build_response(request, views.LateWriteRecordedView(noted=True))
 
     # Operator requests
 
@@ -108,7 +110,7 @@ class LockHandlers:
         audit_fields.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
-        if not identity.may_all(Right.FORCE):
+        if not identity.can_access_all_keys(Right.FORCE):
             # The hold may cover other keys too. The lock table checks the right to those atomically.
             fields = msgspec.structs.asdict(operation)
             operation = ForceReleaseWithin(**fields, prefixes=identity.rights[Right.FORCE])
@@ -137,13 +139,17 @@ class LockHandlers:
 
     async def list_locks(self, request: web.Request) -> web.Response:
         """Respond with the lock or the page of locks selected by the query string."""
-        values = parse_query(request, queries.LOCKS)
-        consistency = queries.consistency(values)
-        return await self._respond_with_locks(request, queries.locks(values), consistency)
+        values = parse_query(request, queries.LOCKS_PARAMETERS)
+        consistency = queries.parse_consistency(values)
+        return await self._respond_with_locks(
+            request, queries.parse_locks_query(values), consistency
+        )
 
     async def read_locks(self, request: web.Request) -> web.Response:
         """Respond with the lock or the page of locks selected by the request body."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         return await self._respond_with_locks(
             request, await read_body(request, bodies.decode_read), consistency
         )
@@ -180,23 +186,29 @@ class LockHandlers:
 
     async def check_token(self, request: web.Request) -> web.Response:
         """Respond with whether a fencing token belongs to a current holder of the lock."""
-        values = parse_query(request, queries.CHECK)
-        consistency = queries.consistency(values)
-        key, token = queries.check(values)
+        values = parse_query(request, queries.CHECK_PARAMETERS)
+        consistency = queries.parse_consistency(values)
+        key, token = queries.parse_token_check_query(values)
         authorize(get_identity(request), "GET /v1/locks/check", (key,))
         return await self._context.read(
-            request, consistency, lambda machine: views.Check(machine.is_current(key, token))
+            request,
+            consistency,
+            lambda machine: views.TokenCheckView(machine.is_current(key, token)),
         )
 
     async def list_closed_keys(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the query string."""
-        values = parse_query(request, queries.CLOSED)
-        consistency = queries.consistency(values)
-        return await self._respond_with_closed_keys(request, queries.closed(values), consistency)
+        values = parse_query(request, queries.CLOSED_PARAMETERS)
+        consistency = queries.parse_consistency(values)
+        return await self._respond_with_closed_keys(
+            request, queries.parse_closed_query(values), consistency
+        )
 
     async def read_closed_keys(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         body = await read_body(request, bodies.decode_closed)
         return await self._respond_with_closed_keys(request, body, consistency)
 
@@ -211,5 +223,5 @@ class LockHandlers:
             closed = [views.closure_view(machine.closure(key)) for key in scan.keys]
             return views.ClosedPage(closed, scan.following)
 
-        scan = Scan(closed_by(read.by), prefixes, read.after, read.limit)
+        scan = Scan(closed_key_filter(read.by), prefixes, read.after, read.limit)
         return build_response(request, await context.scan(scan, consistency, page))

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 from holdfast.protocol import bodies, views
 from holdfast.protocol.problems import bad_request
 from holdfast_coordinator.config import parse_address
-from holdfast_coordinator.config.types import NAME_RULE, is_name
+from holdfast_coordinator.config.types import NAME_RULE, is_valid_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields
-from holdfast_coordinator.http.routes.calls import (
-    Calls,
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
     build_response,
     define_post_route,
     read_body_without_query,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 class MembershipHandlers:
     """HTTP handlers that change the cluster's membership."""
 
-    def __init__(self, context: Calls) -> None:
+    def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     def routes(self) -> list[web.RouteDef]:
@@ -42,7 +42,7 @@ class MembershipHandlers:
     async def add_member(self, request: web.Request) -> web.Response:
         """Validate a new node's name and addresses, and add the node to the cluster."""
         body = await read_body_without_query(request, bodies.decode_add_member)
-        if not is_name(body.node):
+        if not is_valid_name(body.node):
             raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         try:
             raft = parse_address(body.raft)
@@ -57,7 +57,7 @@ class MembershipHandlers:
     async def remove_member(self, request: web.Request) -> web.Response:
         """Remove the named node from the cluster."""
         body = await read_body_without_query(request, bodies.decode_remove_member)
-        if not is_name(body.node):
+        if not is_valid_name(body.node):
             raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         get_audit_fields(request).update(node=body.node)
         with translate_admin_refusal():

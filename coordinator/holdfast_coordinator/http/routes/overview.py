@@ -19,15 +19,15 @@ from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
-from holdfast_coordinator.http.routes.calls import (
-    Calls,
+from holdfast_coordinator.http.routes.cluster import read_node_report
+from holdfast_coordinator.http.routes.findings import diagnose_node
+from holdfast_coordinator.http.routes.handler_context import (
+    HandlerContext,
     build_response,
     define_post_route,
     parse_query,
     read_body,
 )
-from holdfast_coordinator.http.routes.cluster import read_node_report
-from holdfast_coordinator.http.routes.findings import diagnose_node
 from holdfast_coordinator.http.routes.overview_views import (
     ITEMS_PER_SESSION_MAX,
     FindingView,
@@ -55,7 +55,7 @@ SESSION_REFS_PER_STEP: Final = 2_000
 class OverviewHandlers:
     """HTTP handlers for diagnosing contended locks, sessions and node health."""
 
-    def __init__(self, context: Calls) -> None:
+    def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._refs: OrderedDict[str, str] = OrderedDict()
 
@@ -70,7 +70,9 @@ class OverviewHandlers:
 
     async def list_top_locks(self, request: web.Request) -> web.Response:
         """Respond with the locks that have the most waiters or have been held longest."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_top)
         read = operations.read_top(body, context.limits.list_limit_max)
@@ -86,7 +88,9 @@ class OverviewHandlers:
 
     async def get_wait_chain(self, request: web.Request) -> web.Response:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         identity = get_identity(request)
         key = operations.explain(await read_body(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
@@ -97,7 +101,7 @@ class OverviewHandlers:
             seen = [
                 builder.describe_chain_link(link)
                 for link in links
-                if identity.may(Right.READ, link.key)
+                if identity.can_access(Right.READ, link.key)
             ]
             return WaitChain(key, seen, is_cycle)
 
@@ -105,7 +109,9 @@ class OverviewHandlers:
 
     async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""
-        consistency = queries.consistency(parse_query(request, queries.CONSISTENCY))
+        consistency = queries.parse_consistency(
+            parse_query(request, queries.CONSISTENCY_PARAMETERS)
+        )
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_sessions)
         read = operations.read_sessions(body, context.limits.list_limit_max)
@@ -164,7 +170,7 @@ class OverviewHandlers:
 
     async def get_health_findings(self, request: web.Request) -> web.Response:
         """Respond with the health problems that this node can detect by itself."""
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
         report = await read_node_report(self._context)
         now = datetime.now(UTC)  # certificate expiry uses wall-clock time
         found = diagnose_node(msgspec.to_builtins(report), int(now.timestamp() * 1000))
@@ -183,7 +189,7 @@ def _create_owner_prefix_filter(owner: str, identity: Identity) -> Callable[[Ses
 
 def _can_see_session(identity: Identity, session: Session) -> bool:
     """Return whether `identity` may read all keys, or at least one that the session holds or waits for."""
-    if identity.may_all(Right.READ):
+    if identity.can_access_all_keys(Right.READ):
         return True
     wanted = [hold.keys for hold in session.holds.values()]
     wanted += [waiter.keys for waiter in (session.waiters or {}).values()]

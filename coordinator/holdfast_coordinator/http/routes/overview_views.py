@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.protocol.history_views import LateWriteView
-from holdfast.table.table import holds_on, remaining_of
-from holdfast.table.top import owner_of, wait_of
+from holdfast.table.table import holds_on, remaining_lease_ms
+from holdfast.table.top import find_holders_waiter, owner_of
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.records import Hold, Session, Waiter
     from holdfast.table.state import State
-    from holdfast.table.top import Link
+    from holdfast.table.top import HolderWaitLink
     from holdfast_coordinator.access import Identity
 
 ITEMS_PER_SESSION_MAX: Final = 5
@@ -156,7 +156,7 @@ class OverviewBuilder:
         state = self._state
         holds, queue = holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
-        wait = None if hold is None else wait_of(state, hold)
+        wait = None if hold is None else find_holders_waiter(state, hold)
         first = None if queue is None else next(iter(queue.values()))
         return TopLock(
             key,
@@ -167,7 +167,7 @@ class OverviewBuilder:
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
 
-    def describe_chain_link(self, link: Link) -> WaitChainLink:
+    def describe_chain_link(self, link: HolderWaitLink) -> WaitChainLink:
         """Build the response form of one step in a wait chain."""
         waits_for = () if link.waiter is None else link.waiter.keys
         return WaitChainLink(
@@ -184,7 +184,7 @@ class OverviewBuilder:
             self._session_ref(session.id),
             owner_of(session),
             session.ttl_ms,
-            remaining_of(self._state, session),
+            remaining_lease_ms(self._state, session),
             [self._describe_hold(each) for each in islice(holds, shown_max)],
             len(holds),
             [self._describe_waiter(each) for each in islice(waits, shown_max)],
@@ -205,7 +205,7 @@ class OverviewBuilder:
             hold.terms.mode,
             state.cluster_time_ms - hold.granted_ms,
             session.ttl_ms,
-            remaining_of(state, session),
+            remaining_lease_ms(state, session),
         )
 
     def _describe_hold(self, hold: Hold) -> SessionHold:

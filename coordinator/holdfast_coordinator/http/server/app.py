@@ -19,14 +19,14 @@ from holdfast import wire
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.wire import Code
-from holdfast_coordinator.config import HttpLimits, Rate
+from holdfast_coordinator.config import HttpLimits, TenantRateLimit
 from holdfast_coordinator.console import ConsoleHandlers
 from holdfast_coordinator.http.auth.authentication import create_auth_middleware
 from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
 from holdfast_coordinator.http.routes.backups import BackupHandlers
-from holdfast_coordinator.http.routes.calls import Calls
 from holdfast_coordinator.http.routes.cluster import ClusterHandlers
 from holdfast_coordinator.http.routes.events import EventHandlers
+from holdfast_coordinator.http.routes.handler_context import HandlerContext
 from holdfast_coordinator.http.routes.history import HistoryHandlers
 from holdfast_coordinator.http.routes.holds import SessionAndHoldHandlers
 from holdfast_coordinator.http.routes.locks import LockHandlers
@@ -34,14 +34,18 @@ from holdfast_coordinator.http.routes.members import MembershipHandlers
 from holdfast_coordinator.http.routes.overview import OverviewHandlers
 from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-from holdfast_coordinator.http.server.connections import ConnectionLimiter, HttpConnection, Listener
+from holdfast_coordinator.http.server.connections import (
+    ConnectionLimiter,
+    ConnectionListener,
+    HttpConnection,
+)
 from holdfast_coordinator.http.server.fast_path import (
     CLIENT_CLOSED_STATUS,
     HttpFastPath,
     InFlightCounter,
 )
 from holdfast_coordinator.http.server.metrics import Metrics
-from holdfast_coordinator.http.server.rate_limits import Rates, assign_tenant_labels
+from holdfast_coordinator.http.server.rate_limits import RateLimiter, assign_tenant_labels
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
@@ -50,7 +54,7 @@ if TYPE_CHECKING:
 
     from aiohttp.typedefs import Handler, Middleware
 
-    from holdfast_coordinator.access import Access
+    from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.server_certificates import ServerCertificate
 
@@ -69,11 +73,11 @@ SHUTDOWN_GRACE_SECONDS: Final = 1.0
 _UNMATCHED_ROUTE_LABEL: Final = "(none)"
 
 METRICS_APP_KEY: Final = web.AppKey("metrics", Metrics)
-RATE_LIMITER_APP_KEY: Final = web.AppKey("rates", Rates)
+RATE_LIMITER_APP_KEY: Final = web.AppKey("rates", RateLimiter)
 FAST_PATH_APP_KEY: Final = web.AppKey("direct", HttpFastPath)
 
 
-class HttpFailure(Exception):
+class HttpListenError(Exception):
     """Failure to bind the HTTP port, with a message meant for the operator."""
 
 
@@ -94,8 +98,8 @@ def create_app(
     *,
     machine_limits: Limits | None = None,
     http_limits: HttpLimits | None = None,
-    rates: Sequence[Rate] = (),
-    access: Access | None = None,
+    rates: Sequence[TenantRateLimit] = (),
+    access: IdentityRegistry | None = None,
     metrics: Metrics | None = None,
     new_session: Callable[[], str] = new_session_id,
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
@@ -109,12 +113,12 @@ def create_app(
     """
     limits = http_limits or HttpLimits()
     metrics = metrics or Metrics()
-    metrics.watch(node)
+    metrics.register_node(node)
     machine_limits = machine_limits or Limits()
     metrics.quota_labels = metrics.quota_labels or assign_tenant_labels(
         machine_limits.quotas, rates
     )
-    context = Calls(node, metrics, machine_limits, limits, new_session)
+    context = HandlerContext(node, metrics, machine_limits, limits, new_session)
     watchers = WatcherRegistry(node)
     metrics.track_watcher_count(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
@@ -126,7 +130,7 @@ def create_app(
         client_max_size=limits.body_bytes_max,
     )
     app[METRICS_APP_KEY] = metrics
-    app[RATE_LIMITER_APP_KEY] = rate_limiter = Rates(rates, metrics.now)
+    app[RATE_LIMITER_APP_KEY] = rate_limiter = RateLimiter(rates, metrics.now)
     app[FAST_PATH_APP_KEY] = HttpFastPath(context, access, rate_limiter, in_flight)
     streams = StreamEndpoint(context, rate_limiter, watchers, timeouts)
     metrics.track_stream_count(lambda: len(streams))
@@ -276,10 +280,10 @@ class HttpServer:
     """
 
     _runner: web.AppRunner
-    _listener: Listener
-    doors: ConnectionLimiter
+    _listener: ConnectionListener
+    connection_limiter: ConnectionLimiter
     metrics: Metrics
-    rates: Rates
+    rates: RateLimiter
     host: str
     port: int
 
@@ -296,8 +300,8 @@ async def start_http(
     *,
     machine_limits: Limits | None = None,
     http_limits: HttpLimits | None = None,
-    rates: Sequence[Rate] = (),
-    access: Access | None = None,
+    rates: Sequence[TenantRateLimit] = (),
+    access: IdentityRegistry | None = None,
     metrics: Metrics | None = None,
     new_session: Callable[[], str] = new_session_id,
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
@@ -332,10 +336,10 @@ async def start_http(
         raise RuntimeError("internal error: aiohttp's runner has no server after setup")
     loop = asyncio.get_running_loop()
     limits, counts = http_limits or HttpLimits(), app[METRICS_APP_KEY]
-    doors = ConnectionLimiter(
+    connection_limiter = ConnectionLimiter(
         limits.connections_max, limits.connections_per_peer_max, counts.count_connection_ended
     )
-    counts.track_connection_count(lambda: doors.count)
+    counts.track_connection_count(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
 
     def connection() -> HttpConnection:
@@ -353,13 +357,13 @@ async def start_http(
         protocol.limits, protocol.metrics, protocol.fast_path = limits, counts, fast_path
         return protocol
 
-    listener = Listener(doors, connection, certificate)
+    listener = ConnectionListener(connection_limiter, connection, certificate)
     try:
         await listener.open(host, port, LISTEN_BACKLOG)
     except OSError as error:
         await runner.cleanup()
         reason = error.strerror or str(error)
-        raise HttpFailure(f"cannot listen for HTTP on {host}:{port}: {reason}") from error
+        raise HttpListenError(f"cannot listen for HTTP on {host}:{port}: {reason}") from error
     return HttpServer(
-        runner, listener, doors, counts, app[RATE_LIMITER_APP_KEY], host, listener.port
+        runner, listener, connection_limiter, counts, app[RATE_LIMITER_APP_KEY], host, listener.port
     )

@@ -105,7 +105,7 @@ class ConnectionLimiter:
             del self._by_peer[peer]
 
 
-def peer_of(peername: Any) -> str:
+def normalize_peer_address(peername: Any) -> str:
     """Return the IPv4 address or IPv6 network under which a socket's peer counts towards connection limits."""
     try:
         address = ipaddress.ip_address(str(peername[0]).partition("%")[0])
@@ -118,16 +118,16 @@ def peer_of(peername: Any) -> str:
     return str(address)
 
 
-class Guest(asyncio.BaseProtocol):
+class AcceptedConnection(asyncio.BaseProtocol):
     """The base protocol of HTTP and Redis connections that occupy a slot in the connection limiter.
 
     A subclass sets `was_established` in `connection_made` and calls `release_slot` in `connection_lost`. If the TLS
     handshake fails, the listener releases the slot instead.
     """
 
-    doors: ConnectionLimiter
-    left: Callable[[], object]
-    was_made = False
+    connection_limiter: ConnectionLimiter
+    release_slot: Callable[[], object]
+    was_established = False
 
 
 FAST_PATH_AIOHTTP_VERSION: Final = "3.14."
@@ -163,7 +163,7 @@ def can_use_fast_path(
     )
 
 
-class HttpConnection(web.RequestHandler, Guest):
+class HttpConnection(web.RequestHandler, AcceptedConnection):
     """An aiohttp server connection extended with read and write timeouts and the fast path."""
 
     header_timeout_seconds: float
@@ -181,7 +181,7 @@ class HttpConnection(web.RequestHandler, Guest):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the timeout for the first request's headers."""
-        self.was_made = True
+        self.was_established = True
         super().connection_made(transport)
         self._start_header_timer()
 
@@ -326,7 +326,7 @@ class HttpConnection(web.RequestHandler, Guest):
         for timer in (self._header_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()
-        self.left()
+        self.release_slot()
 
     def _start_header_timer(self) -> None:
         self._header_timer = self._loop.call_later(
@@ -360,20 +360,20 @@ class HttpConnection(web.RequestHandler, Guest):
 
     def _abort_connection(self, transport: asyncio.Transport | None, reason: str) -> None:
         if transport is not None:
-            self.doors.on_dropped(reason)
+            self.connection_limiter.on_dropped(reason)
             transport.abort()
 
 
-class Listener:
+class ConnectionListener:
     """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
 
     def __init__(
         self,
-        doors: ConnectionLimiter,
-        protocol_factory: Callable[[], Guest],
+        connection_limiter: ConnectionLimiter,
+        protocol_factory: Callable[[], AcceptedConnection],
         certificate: ServerCertificate | None,
     ) -> None:
-        self._limiter = doors
+        self._limiter = connection_limiter
         self._protocol_factory = protocol_factory
         self._certificate = certificate
         self._sockets: list[socket.socket] = []
@@ -428,7 +428,7 @@ class Listener:
                 loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listening)
                 return
             raw.setblocking(False)
-            peer = peer_of(address)
+            peer = normalize_peer_address(address)
             if not self._limiter.try_reserve_slot(peer):
                 loop.call_soon(_reset_socket, raw)
                 continue
@@ -438,8 +438,8 @@ class Listener:
 
     async def _establish_connection(self, raw: socket.socket, peer: str) -> None:
         connection = self._protocol_factory()
-        connection.doors = self._limiter
-        connection.left = lambda: self._limiter.release_slot(peer)
+        connection.connection_limiter = self._limiter
+        connection.release_slot = lambda: self._limiter.release_slot(peer)
         loop, certificate = asyncio.get_running_loop(), self._certificate
         try:
             if certificate is None:
@@ -457,7 +457,7 @@ class Listener:
         except OSError:  # handshake failure, disconnect or timeout
             self._limiter.on_dropped(REASON_TLS_FAILED)
         finally:
-            if not connection.was_made:
+            if not connection.was_established:
                 self._limiter.release_slot(peer)
 
 

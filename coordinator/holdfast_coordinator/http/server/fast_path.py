@@ -27,13 +27,13 @@ from holdfast.protocol.calls import Call as Definition
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import Acquire
 from holdfast.wire import Code
-from holdfast_coordinator.access import EVERYBODY, Identity
-from holdfast_coordinator.http.auth.authentication import find
+from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity
+from holdfast_coordinator.http.auth.authentication import find_identity
 from holdfast_coordinator.http.auth.ownership import restore_client_session_id, scope_to_identity
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
-from holdfast_coordinator.node.types import Submission, Unknown, overloaded
+from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 
 if TYPE_CHECKING:
     import asyncio
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.access import Access
-    from holdfast_coordinator.http.routes.calls import Calls
-    from holdfast_coordinator.http.server.rate_limits import Rates
+    from holdfast_coordinator.access import IdentityRegistry
+    from holdfast_coordinator.http.routes.handler_context import HandlerContext
+    from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
 ACQUIRE_PATH: Final = f"{wire.API_PREFIX}/locks/acquire"
 _ELIGIBLE_URL_PATHS: Final = (
@@ -137,7 +137,7 @@ _JSON_HEADERS: Final = b"Content-Type: application/json\r\nCache-Control: no-sto
 _MSGPACK_HEADERS: Final = b"Content-Type: application/msgpack\r\nCache-Control: no-store\r\n"
 _STATUS_LINES: Final = {each.value: f"{each.value} {each.phrase}".encode() for each in HTTPStatus}
 _OVERLOADED_BODY_PREFIX: Final = msgspec.json.encode(
-    Problem(Code.OVERLOADED, overloaded(0).detail, retry_after_ms=0).body()
+    Problem(Code.OVERLOADED, overload_refusal(0).detail, retry_after_ms=0).body()
 ).removesuffix(b"0}")
 
 
@@ -145,7 +145,11 @@ class HttpFastPath:
     """The selector and decoder of HTTP requests that can bypass aiohttp's handlers."""
 
     def __init__(
-        self, context: Calls, access: Access | None, rates: Rates, in_flight: InFlightCounter
+        self,
+        context: HandlerContext,
+        access: IdentityRegistry | None,
+        rates: RateLimiter,
+        in_flight: InFlightCounter,
     ) -> None:
         self.context = context
         self.in_flight = in_flight
@@ -180,10 +184,10 @@ class HttpFastPath:
         headers = message.headers
         if hdrs.ORIGIN in headers or hdrs.EXPECT in headers or hdrs.CONTENT_ENCODING in headers:
             return None
-        identity = EVERYBODY
+        identity = UNRESTRICTED_IDENTITY
         if self._access is not None:
             authorization = headers.getall(hdrs.AUTHORIZATION, [])
-            found = find(self._access, authorization, transport.get_extra_info("peercert"))
+            found = find_identity(self._access, authorization, transport.get_extra_info("peercert"))
             if found is None:
                 return None
             identity = found
@@ -194,7 +198,7 @@ class HttpFastPath:
         try:
             is_msgpack = media.is_msgpack_content_type(headers.get(hdrs.CONTENT_TYPE))
             if route.path == ACQUIRE_PATH and node.is_full:
-                after_ms = node.turn_away(identity.name or "")
+                after_ms = node.overload_retry_after_ms(identity.name or "")
                 if after_ms is not None:
                     return self._reject_as_overloaded(after_ms, chunks[0], is_msgpack=is_msgpack)
             decoded = route.decode(chunks[0], msgpack=is_msgpack)
@@ -207,7 +211,7 @@ class HttpFastPath:
             keys = operation.keys if type(operation) is Acquire else None
             if keys is not None and self._has_rates:
                 return None
-            if identity is not EVERYBODY:
+            if identity is not UNRESTRICTED_IDENTITY:
                 authorize(identity, route.name, keys)
         except Problem:
             return None  # the general path reports the same error
@@ -280,11 +284,11 @@ class FastPathRequest(Submission):
             self._finish_request(*self._report_internal_error(error))
 
     @property
-    def taken(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> Outcome | Unknown | None:
         """The outcome that the node has delivered for this request, or None while pending."""
         return self._outcome
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         """Send the operation's outcome to the client as an HTTP response."""
         self.is_answered = True
         self._outcome = outcome
@@ -307,9 +311,9 @@ class FastPathRequest(Submission):
         definition = self._route.definition
         if not isinstance(outcome, definition.success):
             return self._encode_error_response(
-                self._fast_path.context.problem_of(self._identity, outcome)
+                self._fast_path.context.convert_failure(self._identity, outcome)
             )
-        if self._identity is not EVERYBODY:
+        if self._identity is not UNRESTRICTED_IDENTITY:
             outcome = restore_client_session_id(self._identity, self._client_operation, outcome)
         body, status = definition.answer(outcome), definition.status
         if self._wants_msgpack:

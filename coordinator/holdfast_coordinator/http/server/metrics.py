@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from prometheus_client.metrics_core import Metric
 
-    from holdfast_coordinator.node.report import NodeReport, Vitals
+    from holdfast_coordinator.node.report import NodeReport, ProcessHealth
     from holdfast_coordinator.node.types import ClusterStatus, NodePort
 
 # A grant takes about a millisecond on one machine, a few across a region; a wait lasts up to 30 s.
@@ -137,7 +137,7 @@ class Metrics:
         self.registry.register(durations)
         return durations
 
-    def watch(self, node: NodePort) -> None:
+    def register_node(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeMetricsCollector(node))
 
@@ -308,7 +308,7 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     return status.leader in reachable
 
 
-def _collect_health_metrics(vitals: Vitals) -> Iterator[Metric]:
+def _collect_health_metrics(vitals: ProcessHealth) -> Iterator[Metric]:
     """Yield gauges for free disk space and certificate expiry, omitting unknown values."""
     if vitals.disk_free_bytes is not None:
         text = "Free bytes on the file system of the data directory."

@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
     from holdfast.table import Machine, Quota
     from holdfast.table.operations import Acquire
-    from holdfast_coordinator.config import Rate
+    from holdfast_coordinator.config import TenantRateLimit
 
 BURST_SECONDS: Final = 1.0
 """Token bucket capacity in seconds of the configured rate, which lets workers start simultaneously."""
 
 
-class Rates:
+class RateLimiter:
     """The token buckets that limit acquires on one node; falsy if no rate is configured."""
 
-    def __init__(self, rates: Sequence[Rate], now: Callable[[], float]) -> None:
+    def __init__(self, rates: Sequence[TenantRateLimit], now: Callable[[], float]) -> None:
         started = now()
         self._now = now
         self._buckets = [_TokenBucket(rate, started) for rate in rates]
@@ -57,7 +57,7 @@ class Rates:
             bucket.tokens -= 1
 
 
-def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
+def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire) -> None:
     """Apply the rate limits to an acquire, exempting retries and continued waits of a known request."""
     if not rates:
         return
@@ -70,14 +70,16 @@ def ask_rates(rates: Rates, machine: Machine, operation: Acquire) -> None:
     rates.consume_token(operation.keys, owner)
 
 
-def assign_tenant_labels(quotas: Iterable[Quota], rates: Iterable[Rate]) -> dict[str, str]:
+def assign_tenant_labels(
+    quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]
+) -> dict[str, str]:
     """Assign each tenant a number as its metric label, to hide key prefixes and owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
 
 
 class _TokenBucket:
-    def __init__(self, rate: Rate, now: float) -> None:
+    def __init__(self, rate: TenantRateLimit, now: float) -> None:
         self.rate = rate
         self._capacity = max(1.0, rate.acquires_per_second * BURST_SECONDS)
         self.tokens = self._capacity

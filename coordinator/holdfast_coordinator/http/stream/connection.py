@@ -34,7 +34,7 @@ from holdfast_coordinator.http.auth.rights import (
     get_readable_prefixes,
     is_authorized_for_all_keys,
 )
-from holdfast_coordinator.http.server.rate_limits import ask_rates
+from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 from holdfast_coordinator.http.stream import frames
 from holdfast_coordinator.http.stream.watch import EventWatch
 from holdfast_coordinator.node.types import Submission
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
 
     from holdfast.table import Machine
     from holdfast.table.operations import Operation
-    from holdfast_coordinator.http.routes.calls import Calls
+    from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-    from holdfast_coordinator.http.server.rate_limits import Rates
+    from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
     from holdfast_coordinator.node.types import Unknown
 
@@ -77,8 +77,8 @@ A client uses one session, plus one for each time-bounded hold.
 class StreamContext:
     """The state shared by all WebSocket connections of a node."""
 
-    context: Calls
-    rates: Rates
+    context: HandlerContext
+    rates: RateLimiter
     watchers: WatcherRegistry
     timeouts: StreamTimeouts
     unflushed_connections: set[StreamConnection] = field(default_factory=set)
@@ -96,7 +96,7 @@ class _StreamRequest(Submission):
     outcome: Outcome | Unknown
     """The operation's result, set only on success."""
 
-    def answer(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: Outcome | Unknown) -> None:
         self.is_answered = True
         connection = self.connection
         if type(outcome) in frames.SUCCESS_OUTCOME_TYPES:
@@ -167,7 +167,7 @@ class StreamConnection:
                         partial(self._process_frame, message.data)
                     )
                 else:
-                    machine = await self._shared.context.node.whole()
+                    machine = await self._shared.context.node.readable_table()
                     is_valid = self._process_frame(message.data, machine)
                 if not is_valid:
                     return
@@ -240,10 +240,10 @@ class StreamConnection:
         return True
 
     def _dispatch_entry(
-        self, entry: frames.AnyEntry | frames.Wrong, machine: Machine, *, has_room: bool
+        self, entry: frames.AnyEntry | frames.InvalidEntry, machine: Machine, *, has_room: bool
     ) -> Operation | None:
         """Return the operation to submit for a frame entry, or None if the entry was rejected or controls a watch."""
-        if isinstance(entry, frames.Wrong):
+        if isinstance(entry, frames.InvalidEntry):
             self._reject_entry(entry.call, entry.problem)
             return None
         try:
@@ -267,7 +267,7 @@ class StreamConnection:
         shared, identity = self._shared, self._identity
         if not self._has_all_rights:
             authorize(identity, frames.ENTRY_ROUTES[type(entry)], frames.get_requested_keys(entry))
-        operation = frames.operation_of(entry, shared.context.machine_limits)
+        operation = frames.build_operation(entry, shared.context.machine_limits)
         name = entry.session
         tracked = self._sessions.get(name)
         if tracked is None:
@@ -277,7 +277,7 @@ class StreamConnection:
         if tracked.session != name:
             operation = replace(operation, session=tracked.session)
         if self._has_rates and type(operation) is Acquire:
-            ask_rates(shared.rates, machine, operation)
+            enforce_rate_limits(shared.rates, machine, operation)
         if type(operation) is CloseSession:
             self._sessions.pop(name, None)
         return operation
@@ -288,7 +288,7 @@ class StreamConnection:
         """Queue the error response for an unsuccessful operation and record its metrics."""
         self._pending_requests.discard(call)
         metrics = self._shared.context.metrics
-        problem = self._shared.context.problem_of(self._identity, outcome)
+        problem = self._shared.context.convert_failure(self._identity, outcome)
         self.queue_error(call.number, problem)
         if type(call.operation) is Acquire:
             metrics.observe_acquire(problem.code.value, metrics.now() - call.started_at)
@@ -302,7 +302,7 @@ class StreamConnection:
         metrics = self._shared.context.metrics
         now, started_at, count = metrics.now(), 0.0, 0
         for call in requests:  # requests from one frame share a start time
-            self._outgoing_entries.append(frames.answer_of(call.number, call.outcome))
+            self._outgoing_entries.append(frames.build_success_response(call.number, call.outcome))
             if type(call.outcome) is Granted:
                 if call.started_at != started_at:
                     if count:
@@ -326,7 +326,7 @@ class StreamConnection:
     def queue_error(self, call: int, problem: Problem) -> None:
         """Queue an error response for request number `call` and count the rejection."""
         self._shared.context.metrics.count_rejected(problem.code.value, problem.limit)
-        self.queue_entry(frames.refused(call, problem))
+        self.queue_entry(frames.build_error_entry(call, problem))
 
     def queue_entry(self, entry: Sequence[Any]) -> None:
         """Append an entry to the next outgoing frame, preserving the order of responses."""
@@ -375,7 +375,7 @@ class StreamConnection:
             if len(self._watches) >= stream_wire.WATCHES_MAX:
                 detail = f"this connection has its maximum of {stream_wire.WATCHES_MAX} watches; cancel one first"
                 raise Problem(Code.LIMIT_REACHED, detail, limit="stream_watches")
-            prefixes = get_readable_prefixes(self._identity, fields.prefix(entry.prefix))
+            prefixes = get_readable_prefixes(self._identity, fields.validate_prefix(entry.prefix))
             shared = self._shared
             heartbeat_seconds = shared.timeouts.heartbeat_seconds
             watch = EventWatch(
@@ -418,7 +418,7 @@ class StreamConnection:
                 del self._sessions[name]
                 self.queue_entry(frames.build_session_ended_notice(name))
                 continue
-            tokens = machine.forced_of(tracked.session)
+            tokens = machine.forced_tokens_of(tracked.session)
             if not tracked.forced.issuperset(tokens):
                 self.queue_entry(frames.build_force_release_notice(name, tuple(tokens)))
             self._sessions[name] = _TrackedSession(tracked.session, frozenset(tokens))

@@ -21,9 +21,9 @@ from holdfast_coordinator.http.stream.connection import (
 )
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.http.routes.calls import Calls
+    from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-    from holdfast_coordinator.http.server.rate_limits import Rates
+    from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 CLOSE_TIMEOUT_SECONDS: Final = 1.0
@@ -43,7 +43,11 @@ class StreamEndpoint:
     """The handler of a node's WebSocket endpoint, which tracks all open connections."""
 
     def __init__(
-        self, context: Calls, rates: Rates, watchers: WatcherRegistry, timeouts: StreamTimeouts
+        self,
+        context: HandlerContext,
+        rates: RateLimiter,
+        watchers: WatcherRegistry,
+        timeouts: StreamTimeouts,
     ) -> None:
         self._node = context.node
         self._shared = StreamContext(context, rates, watchers, timeouts)
@@ -133,7 +137,7 @@ class StreamEndpoint:
             self._losses_notified = self._losses
             checked = 0
             for connection in tuple(self._connections):
-                checked += connection.notify_lost_leases(await self._node.whole())
+                checked += connection.notify_lost_leases(await self._node.readable_table())
                 if checked >= SESSIONS_PER_ITERATION:
                     checked = 0
                     await asyncio.sleep(0)

@@ -176,7 +176,7 @@ _decode_any = msgspec.msgpack.Decoder(list[Any]).decode
 encode_frame: Final = msgspec.msgpack.Encoder().encode
 
 
-class Wrong(NamedTuple):
+class InvalidEntry(NamedTuple):
     """A frame entry that failed type validation, with the error to send back."""
 
     call: int
@@ -187,7 +187,7 @@ class MalformedFrameError(Exception):
     """A frame so malformed that no error response can be matched to a request."""
 
 
-def decode_frame(data: bytes) -> Sequence[AnyEntry | Wrong]:
+def decode_frame(data: bytes) -> Sequence[AnyEntry | InvalidEntry]:
     """Decode a frame into its entries, substituting an `InvalidEntry` for each one that fails validation.
 
     Raises:
@@ -208,7 +208,7 @@ def _split_frame(data: bytes) -> list[msgspec.Raw]:
         raise MalformedFrameError("the frame is not a msgpack array") from error
 
 
-def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | Wrong:
+def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | InvalidEntry:
     try:
         entry: AnyEntry = _decode_entry(raw)
     except msgspec.ValidationError as error:
@@ -237,7 +237,7 @@ def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | Wrong:
     try:
         refuse_invalid(_replace_index_with_field_name(kind, message))
     except Problem as problem:
-        return Wrong(call, problem)
+        return InvalidEntry(call, problem)
 
 
 def _replace_index_with_field_name(kind: object, message: str) -> str:
@@ -283,7 +283,7 @@ ENTRY_ROUTES: Final[dict[type, str]] = {
 }
 
 
-def operation_of(entry: AnyOperationEntry, limits: Limits) -> Operation:
+def build_operation(entry: AnyOperationEntry, limits: Limits) -> Operation:
     """Convert a stream entry to a lock table operation, raising `Problem` if a field is invalid."""
     return _OPERATIONS[type(entry)](entry, _forbid_implicit_session, limits)
 
@@ -333,7 +333,7 @@ SUCCESS_OUTCOME_TYPES: Final = frozenset(
 )
 
 
-def answer_of(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
+def build_success_response(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
     """Build the response entry for one outcome, or return None if the outcome is a failure."""
     entry: tuple[Any, ...] | None = None
     if type(outcome) is Released:
@@ -382,7 +382,7 @@ def answer_of(call: int, outcome: Outcome | Unknown) -> tuple[Any, ...] | None:
     return entry
 
 
-def refused(call: int, problem: Problem) -> tuple[Any, ...]:
+def build_error_entry(call: int, problem: Problem) -> tuple[Any, ...]:
     """Build the error response entry for request number `call`."""
     return (stream_wire.REFUSED, call, problem.status, problem.body())
 

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from holdfast.protocol import fields, stream_wire
 from holdfast.protocol.history_views import record_view
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.watching import dropped
+from holdfast.protocol.watching import events_dropped_problem
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.routes.events import resolve_start_revision
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
-    from holdfast_coordinator.http.routes.calls import Calls
+    from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.stream.frames import WatchEntry
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
@@ -49,7 +49,7 @@ class EventWatch:
 
     def __init__(
         self,
-        context: Calls,
+        context: HandlerContext,
         watchers: WatcherRegistry,
         connection: WatchConnection,
         entry: WatchEntry,
@@ -65,7 +65,7 @@ class EventWatch:
         """
         self.call: Final = entry.call
         self._prefixes = prefixes
-        fields.in_range("window", entry.window, 1, stream_wire.EVENTS_WINDOW_MAX)
+        fields.validate_range("window", entry.window, 1, stream_wire.EVENTS_WINDOW_MAX)
         watchers.register(context.limits.watchers_max)
         self._after = entry.after
         self._credit = entry.window
@@ -78,7 +78,7 @@ class EventWatch:
 
     def add_credit(self, count: int) -> None:
         """Allow `count` more events to be sent, raising `Problem` if that exceeds the maximum window."""
-        fields.in_range("count", count, 1, stream_wire.EVENTS_WINDOW_MAX - self._credit)
+        fields.validate_range("count", count, 1, stream_wire.EVENTS_WINDOW_MAX - self._credit)
         self._credit += count
         self._has_credit.set()
 
@@ -86,15 +86,17 @@ class EventWatch:
         """Confirm the watch to the client and send events until the watch fails or is cancelled."""
         try:
             after = await resolve_start_revision(self._context, self._after)
-            first = (await self._context.node.whole()).event_log.first_revision
+            first = (await self._context.node.readable_table()).event_log.first_revision
             self._send_entry((stream_wire.WATCH, self.call, after, first))
             self._count_termination(await self._stream_events(after))
         except Problem as problem:
             self._connection.queue_error(self.call, problem)
         except NoLongerKept:
             self._count_termination("no_longer_kept")
-            event_log = (await self._context.node.whole()).event_log
-            self._connection.queue_error(self.call, dropped(event_log.first_revision))
+            event_log = (await self._context.node.readable_table()).event_log
+            self._connection.queue_error(
+                self.call, events_dropped_problem(event_log.first_revision)
+            )
 
     async def _stream_events(self, after: int) -> str:
         """Send the events after a revision until the watch must end, and return the reason.

@@ -62,7 +62,10 @@ class WatcherRegistry:
 
     async def wait_for_events(self, after: int) -> None:
         """Wait until the event log has a record newer than revision `after`, or the node is stopping."""
-        while not self.stopping and (await self._node.whole()).event_log.last_revision <= after:
+        while (
+            not self.stopping
+            and (await self._node.readable_table()).event_log.last_revision <= after
+        ):
             woken = asyncio.get_running_loop().create_future()
             self._waiting[woken] = None
             try:
@@ -80,12 +83,12 @@ class WatcherRegistry:
         Raises:
             NoLongerKept: The event log has dropped the requested records.
         """
-        event_log = (await self._node.whole()).event_log
+        event_log = (await self._node.readable_table()).event_log
         if after + 1 >= event_log.open_first:
             return event_log.read(after, RECORDS_PER_READ_MAX)
         async with self._unpack_lock:
             # The node may have loaded a snapshot meanwhile, so the event log is read again.
-            event_log = (await self._node.whole()).event_log
+            event_log = (await self._node.readable_table()).event_log
             records = event_log.read(after, RECORDS_PER_READ_MAX)
             await asyncio.sleep(0)
         return records

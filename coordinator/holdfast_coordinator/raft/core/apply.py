@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
+    ENTRY_APPLICATION,
     ENTRY_MEMBERS,
     ENTRY_NO_OP,
-    ENTRY_OWN,
     parse_admission,
 )
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
@@ -29,7 +29,7 @@ APPLY_PER_TICK_MAX = 1024
 """Maximum number of entries applied per tick, so that a node stays responsive during a long replay."""
 
 
-class Applier:
+class EntryApplier:
     """Component that passes committed log entries to the state machine or the membership logic."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Applier:
                     f"corrupt log: expected entry {index}, found entry {stored_index}"
                 )
             raft.last_applied = index
-            if command[:1] == ENTRY_OWN:
+            if command[:1] == ENTRY_APPLICATION:
                 waiting_peers = replica.host.apply(index, term, command[1:])
                 if waiting_peers is UNFINISHED:
                     end = raft.last_applied = index - 1  # the entry continues in the next round

@@ -67,8 +67,8 @@ class Election:
         self._early_election_until = float("-inf")
         """Time until which election timeouts are shortened because the leader disconnected."""
         self._leader_of_term: tuple[int, str] = (-1, "")
-        self._voters = message_filter.Voters()
-        self._pre_voters = message_filter.Voters()
+        self._voters = message_filter.VoteTally()
+        self._pre_voters = message_filter.VoteTally()
         self._pre_vote_term: int | None = None
         self._candidate_term = -1
         self._transfer_term = -1
@@ -89,11 +89,11 @@ class Election:
         return (
             raft.state != pysyncobj_adapter.LEADER
             and raft.election_deadline < replica.clock()
-            and replica.electorate.is_voter
-            and bool(replica.connected or not replica.electorate.others)
+            and replica.voter_set.is_voter
+            and bool(replica.connected or not replica.voter_set.others)
         )
 
-    def timeout(self) -> float:
+    def random_timeout(self) -> float:
         """Return a random election timeout, in seconds."""
         shortest, longest = self._replica.config.election_s
         if self._replica.clock() < self._early_election_until:
@@ -103,7 +103,9 @@ class Election:
     def postpone(self) -> None:
         """Postpone the next election until at least one election timeout from now."""
         raft = self._replica.raft
-        raft.election_deadline = max(raft.election_deadline, self._replica.clock() + self.timeout())
+        raft.election_deadline = max(
+            raft.election_deadline, self._replica.clock() + self.random_timeout()
+        )
 
     def on_leader_connected(self) -> None:
         """Cancel an early election, because the leader has reconnected."""
@@ -127,7 +129,7 @@ class Election:
 
     # Tracking the leader.
 
-    def heard_leader(self, peer: str, term: int) -> bool:
+    def accept_leader_message(self, peer: str, term: int) -> bool:
         """Record a message from a leader, and return False if its term is out of date.
 
         Raises:
@@ -137,7 +139,7 @@ class Election:
         if term < replica.raft.term:
             # Without a response, the two nodes would ignore each other indefinitely (D19).
             replica.send(peer, TermNotice(replica.raft.term))
-            replica.drop("append of an older term")
+            replica.count_dropped_message("append of an older term")
             return False
         self._check_one_leader(peer, term)
         self._leader_heard_at = replica.clock()
@@ -165,7 +167,7 @@ class Election:
         recently = replica.clock() - replica.config.election_s[0] * LEADER_LEASE_FRACTION
         if not raft.is_leader:
             return bool(self._leader_heard_at > recently and candidate != raft.leader)
-        return replica.electorate.has_quorum_with(replica.peers_responding_since(recently))
+        return replica.voter_set.has_quorum_with(replica.peers_responding_since(recently))
 
     # As a candidate.
 
@@ -173,10 +175,10 @@ class Election:
         """Start a pre-vote when the election timeout expires, and allow an election only after winning it."""
         self.may_start = False
         replica, raft = self._replica, self._replica.raft
-        is_alone = not replica.electorate.others
+        is_alone = not replica.voter_set.others
         can_campaign = (
             (is_alone or replica.connected)
-            and replica.electorate.is_voter
+            and replica.voter_set.is_voter
             and self._admission.may_vote(raft.term + 1)
         )
         if not raft.is_leader and not can_campaign:
@@ -196,17 +198,17 @@ class Election:
             self._pre_vote_term = None
             self.may_start = True
             return
-        raft.election_deadline = replica.clock() + self.timeout()
+        raft.election_deadline = replica.clock() + self.random_timeout()
         raft.leader_node = None
         self._pre_vote_term = term
-        self._pre_voters = message_filter.Voters()
+        self._pre_voters = message_filter.VoteTally()
         self._announce_leader()
         _, index, last_term = replica.journal[-1]
-        for peer in sorted(replica.connected & replica.electorate.others):
+        for peer in sorted(replica.connected & replica.voter_set.others):
             replica.send(peer, PreVoteRequest(term, index, last_term))
 
     def _has_pre_votes(self, term: int) -> bool:
-        return self._replica.electorate.has_quorum_with(self._pre_voters.names(term))
+        return self._replica.voter_set.has_quorum_with(self._pre_voters.names(term))
 
     def request_vote(self, peer: str, message: dict[str, Any]) -> None:
         """Send pysyncobj's vote request to a peer."""
@@ -221,7 +223,7 @@ class Election:
         """Count a granted pre-vote, and trigger the election once a quorum has granted one."""
         raft = self._replica.raft
         if vote.term != self._pre_vote_term or vote.term != raft.term + 1 or raft.is_leader:
-            return self._replica.drop("pre-vote without a question")
+            return self._replica.count_dropped_message("pre-vote without a question")
         self._pre_voters.add(vote.term, peer)
         if self._has_pre_votes(vote.term):
             raft.election_deadline = 0.0
@@ -230,20 +232,20 @@ class Election:
         """Pass a granted vote to pysyncobj, at most once per voter and term."""
         raft = self._replica.raft
         if vote.term != raft.term or raft.state != pysyncobj_adapter.CANDIDATE:
-            return self._replica.drop("vote without a candidate")
-        if peer not in self._replica.electorate.voters:
-            return self._replica.drop("vote of a node that has none")
+            return self._replica.count_dropped_message("vote without a candidate")
+        if peer not in self._replica.voter_set.voters:
+            return self._replica.count_dropped_message("vote of a node that has none")
         if not self._voters.add(vote.term, peer):
-            return self._replica.drop("second vote of one node")
+            return self._replica.count_dropped_message("second vote of one node")
         self._replica.port.deliver(peer, {"type": "response_vote", "term": vote.term})
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
         """Accept a leadership transfer by starting an election in the next tick."""
         raft = self._replica.raft
         if message.term != raft.term or peer != raft.leader or raft.is_leader:
-            return self._replica.drop("call to stand by another than the leader")
-        if not self._replica.electorate.is_voter:
-            return self._replica.drop("call to stand to a node that has no vote")
+            return self._replica.count_dropped_message("call to stand by another than the leader")
+        if not self._replica.voter_set.is_voter:
+            return self._replica.count_dropped_message("call to stand to a node that has no vote")
         self._transfer_term = raft.term + 1
 
     # As a voter.
@@ -254,9 +256,9 @@ class Election:
         if request.term <= replica.raft.term:
             replica.send(peer, TermNotice(replica.raft.term))
         elif self.has_leader_lease(peer):
-            replica.drop("pre-vote against a live leader")
+            replica.count_dropped_message("pre-vote against a live leader")
         elif not self._admission.may_vote(request.term):
-            replica.drop("vote request to a node that must not vote")
+            replica.count_dropped_message("vote request to a node that must not vote")
         elif message_filter.is_candidate_up_to_date(
             replica.journal, request.last_index, request.last_term
         ):
@@ -267,11 +269,11 @@ class Election:
         replica = self._replica
         if request.term < replica.raft.term:
             replica.send(peer, TermNotice(replica.raft.term))
-            return replica.drop("vote request of an older term")
+            return replica.count_dropped_message("vote request of an older term")
         if not request.is_transfer and self.has_leader_lease(peer):
-            return replica.drop("vote request against a live leader")
+            return replica.count_dropped_message("vote request against a live leader")
         if not self._admission.may_vote(request.term):
-            replica.drop("vote request to a node that must not vote")
+            replica.count_dropped_message("vote request to a node that must not vote")
             return replica.adopt_term(peer, request.term)
         last = {"last_log_index": request.last_index, "last_log_term": request.last_term}
         return replica.port.deliver(peer, {"type": "request_vote", "term": request.term, **last})

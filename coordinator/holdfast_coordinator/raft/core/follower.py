@@ -59,16 +59,16 @@ class Follower:
 
     def on_append(self, peer: str, append: Append) -> None:
         """Compare the leader's entries or heartbeat with the local log, and pass the new part to pysyncobj."""
-        if not self._election.heard_leader(peer, append.term):
+        if not self._election.accept_leader_message(peer, append.term):
             return
         replica = self._replica
         commit_index = replica.raft.commit_index
         self._append_stamp = append.stamp
         self._leader_commit = append.term, peer, append.commit_index
-        plan = message_filter.normalise(append, replica.journal, commit_index)
+        plan = message_filter.compare_append_with_log(append, replica.journal, commit_index)
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
         match plan:
-            case message_filter.Fresh():
+            case message_filter.NewEntries():
                 message |= {
                     "commit_index": min(append.commit_index, plan.verified),
                     "entries": plan.entries,
@@ -77,7 +77,7 @@ class Follower:
                 }
                 replica.port.deliver(peer, message)
                 if replica.configuration.index > plan.prev_index:
-                    self._membership.cut(plan.prev_index)
+                    self._membership.on_log_truncated(plan.prev_index)
                 for command, index, _ in plan.entries:
                     kind = command[:1]
                     if kind == ENTRY_ADMIT:
@@ -90,7 +90,7 @@ class Follower:
                 if append.entries or not self._is_recently_acknowledged(peer, plan.verified):
                     ack = Ack(replica.raft.term, plan.verified + 1, True, False, append.stamp)
                     replica.send(peer, ack)
-            case message_filter.Gap():
+            case message_filter.LogMismatch():
                 message["commit_index"] = commit_index
                 replica.port.deliver(peer, message)
                 ack = Ack(replica.raft.term, plan.next_index, False, True, append.stamp)
@@ -115,10 +115,10 @@ class Follower:
             return True
         replica = self._replica
         if message.term != replica.raft.term:
-            replica.drop("ack of an older term")
+            replica.count_dropped_message("ack of an older term")
             return False
         if message.success and message.next_index > replica.journal.durable_index + 1:
-            replica.drop("ack beyond what is durable")
+            replica.count_dropped_message("ack beyond what is durable")
             return False
         if message.success:
             self._last_ack = peer, message, replica.clock()

@@ -24,26 +24,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter, pysyncobj_adapter
-from holdfast_coordinator.raft.core.apply import Applier
+from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     Ack,
-    Admissions,
-    AdmitRequest,
+    AdmitDirectoryRequest,
+    AdmittedDirectories,
     Append,
-    ChangeAnswer,
-    ChangeRequest,
     LeadershipTransferRequest,
-    Members,
+    MemberChangeRequest,
+    MemberChangeResponse,
+    MembershipNotice,
     Message,
     PreVote,
     PreVoteRequest,
-    SnapshotAnswer,
     SnapshotChunk,
     SnapshotOffer,
+    SnapshotResponse,
     TermNotice,
     TimeoutNow,
     Vote,
@@ -53,9 +53,9 @@ from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Re
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
-from holdfast_coordinator.raft.membership.configuration import unwrap
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, restoring
+from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, restore_in_steps
 from holdfast_coordinator.raft.storage import recovery
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from holdfast_coordinator.raft.membership.configuration import Configuration, Member
-    from holdfast_coordinator.raft.membership.peers import PeerBook
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
     from holdfast_coordinator.raft.ports import Host
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
@@ -85,7 +85,7 @@ class Kernel:
         clock: Callable[[], float],
         rng: random.Random,
         snapshots: SnapshotStore | None = None,
-        book: PeerBook | None = None,
+        book: PeerRegistry | None = None,
     ) -> None:
         self._clock = clock
         self._journal = journal
@@ -102,23 +102,23 @@ class Kernel:
         self._replication = Replication(replica, self._admission, self._transfer, snapshots)
         self._follower = Follower(replica, self._election, self._admission, self._membership)
         self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
-        self._applier = Applier(replica, self._admission, self._membership, self._replication)
+        self._applier = EntryApplier(replica, self._admission, self._membership, self._replication)
         self._library_ticks_at = 0.0
         """Time after which a follower no longer skips pysyncobj's tick."""
         self.stats = replica.stats
         self.to_disconnect = self._admission.to_disconnect
         """Removed or replaced peers whose connections the caller must close."""
-        self.change_responses: dict[int, ChangeAnswer | None] = {}
+        self.change_responses: dict[int, MemberChangeResponse | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
         restored = None if snapshots is None else recovery.recover(journal, snapshots)
         members = None
         if restored is not None:
-            members, state = unwrap(restored.payload)
-            for _ in restoring(host, restored.info, state):
+            members, state = split_snapshot_payload(restored.payload)
+            for _ in restore_in_steps(host, restored.info, state):
                 pass  # no peer is connected yet, so there is no need to pause
         self._raft = self._open_raft()
         if restored is not None:
-            self._raft.continue_from(restored.info.index)
+            self._raft.advance_to_snapshot(restored.info.index)
         self._membership.load_from_log(members, journal[:])
         for command, index, _ in journal[:] if book is not None else ():
             if command[:1] == ENTRY_ADMIT:
@@ -129,7 +129,7 @@ class Kernel:
         replica.raft, replica.port, replica.peers = pysyncobj_adapter.open_raft(
             pysyncobj_adapter.KernelCallbacks(
                 send=self._queue_library_message,
-                election_timeout=self._election.timeout,
+                election_timeout=self._election.random_timeout,
                 may_start_election=lambda: self._election.may_start,
                 became_leader=self._on_became_leader,
                 propose=self._propose,
@@ -197,7 +197,7 @@ class Kernel:
         others = self._replica.configuration.names - {self.config.node}
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
-    def is_needed_before(self, index: int) -> bool:
+    def has_follower_behind(self, index: int) -> bool:
         """Return whether a connected follower still needs log entries before `index` from this leader."""
         connected = self._replica.connected
         return any(
@@ -316,21 +316,21 @@ class Kernel:
             case LeadershipTransferRequest():
                 if message.term == self.term:
                     self.transfer_leadership()
-            case AdmitRequest():
+            case AdmitDirectoryRequest():
                 self.propose_admission(message.node, message.directory)
-            case Admissions():
+            case AdmittedDirectories():
                 for name, index, directory in message.admitted:
                     self._admission.on_entry_committed(name, index, directory)
-            case Members():
+            case MembershipNotice():
                 self._membership.on_membership_notice(message.configuration)
-            case ChangeRequest():
+            case MemberChangeRequest():
                 self._membership.on_request(peer, message)
-            case ChangeAnswer():
+            case MemberChangeResponse():
                 if message.number in self.change_responses:
                     self.change_responses[message.number] = message
             case SnapshotOffer() | SnapshotChunk():
                 self._installer.on_snapshot(peer, message)
-            case SnapshotAnswer():
+            case SnapshotResponse():
                 self._replication.on_snapshot_response(peer, message)
         self._announce_leader()
         return True
@@ -355,10 +355,10 @@ class Kernel:
         self._announce_leader()
         self._transfer.advance()
         self._admission.enable_voting_if_caught_up()
-        self._membership.advance()
+        self._membership.promote_learner_if_ready()
         self._is_tick_due = self._installer.installation is not None
 
-    def release(self, deliver: Callable[[str, Sequence[Message]], None]) -> None:
+    def sync_and_send(self, deliver: Callable[[str, Sequence[Message]], None]) -> None:
         """Send queued appends, sync the journal, then send the messages that depend on durable state.
 
         Raises:
@@ -386,7 +386,7 @@ class Kernel:
             if not raft.voters and raft.commit_index < self.last_index:
                 return 0.0  # the only voter commits its durable entries in the next tick
             return min(self._replication.commit_notice_deadline, raft.heartbeat_at)
-        if self._replica.connected or raft.leader_node or not self._replica.electorate.others:
+        if self._replica.connected or raft.leader_node or not self._replica.voter_set.others:
             return raft.election_deadline
         return None
 
@@ -419,7 +419,7 @@ class Kernel:
         self._prepare_library_call()
         return self._transfer.begin()
 
-    def cut_log(self, first_index: int) -> None:
+    def compact_log(self, first_index: int) -> None:
         """Delete the log entries before `first_index`, which a snapshot must cover, and sync the journal.
 
         Entry `first_index` stays: pysyncobj counts positions from it, and needs the term of the entry before any that
@@ -469,7 +469,7 @@ class Kernel:
                 self._replication.offer_snapshot(peer)
             case _:
                 # Pickled chunks and forwarded commands (D15, D34).
-                self._replica.drop("outgoing")
+                self._replica.count_dropped_message("outgoing")
 
     # Helpers.
 

@@ -36,7 +36,7 @@ def term_at(log: Log, index: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class LogMismatch:
     """Result for an append that does not match the local log: the leader must retry from `next_index`."""
 
     next_index: int
@@ -50,7 +50,7 @@ class NoNewEntries:
 
 
 @dataclass(frozen=True, slots=True)
-class Fresh:
+class NewEntries:
     """Result for an append with new entries, which follow the last entry that matches the local log."""
 
     prev_index: int
@@ -59,7 +59,9 @@ class Fresh:
     verified: int
 
 
-def normalise(append: Append, log: Log, commit_index: int) -> Gap | NoNewEntries | Fresh:
+def compare_append_with_log(
+    append: Append, log: Log, commit_index: int
+) -> LogMismatch | NoNewEntries | NewEntries:
     """Compare an AppendEntries message with the local log, and keep only missing or conflicting entries.
 
     pysyncobj truncates its log after `prev_index` even without a conflict. If two copies of a backlog are in flight,
@@ -75,10 +77,10 @@ def normalise(append: Append, log: Log, commit_index: int) -> Gap | NoNewEntries
     """
     first, last = log[0][1], last_index(log)
     if append.prev_index > last:
-        return Gap(last + 1)
+        return LogMismatch(last + 1)
     if append.prev_index >= first and term_at(log, append.prev_index) != append.prev_term:
         _check_not_committed(append.prev_index, commit_index)
-        return Gap(_first_of_its_term(log, append.prev_index, commit_index))
+        return LogMismatch(_first_index_of_term(log, append.prev_index, commit_index))
     verified = append.prev_index + len(append.entries)
     prev_term = append.prev_term
     for offset, (term, _) in enumerate(append.entries):
@@ -93,7 +95,7 @@ def normalise(append: Append, log: Log, commit_index: int) -> Gap | NoNewEntries
                 (command, append.prev_index + 1 + position, entry_term)
                 for position, (entry_term, command) in enumerate(append.entries[offset:], offset)
             ]
-            return Fresh(index - 1, prev_term, fresh, verified)
+            return NewEntries(index - 1, prev_term, fresh, verified)
         prev_term = term
     return NoNewEntries(verified)
 
@@ -106,7 +108,7 @@ def _check_not_committed(index: int, commit_index: int) -> None:
         )
 
 
-def _first_of_its_term(log: Log, index: int, commit_index: int) -> int:
+def _first_index_of_term(log: Log, index: int, commit_index: int) -> int:
     """Return the first uncommitted index in the term of entry `index`.
 
     The leader retries from there, and so backtracks by a whole term instead of one entry (D22).
@@ -128,7 +130,7 @@ def is_candidate_up_to_date(log: Log, index: int, term: int) -> bool:
     return (term, index) >= (log[-1][2], log[-1][1])
 
 
-class Voters:
+class VoteTally:
     """The set of nodes that voted in a term, which keeps pysyncobj from counting a duplicate vote."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ class MessageError(Exception):
     """A peer sent an invalid message; the caller closes the connection and counts the rejection."""
 
 
-ENTRY_OWN = b"\x10"
+ENTRY_APPLICATION = b"\x10"
 """Type byte of a log entry that holds an application payload.
 
 The value is outside the range 0 to 3, which pysyncobj interprets and unpickles.
@@ -146,7 +146,7 @@ class LeadershipTransferRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class AdmitRequest:
+class AdmitDirectoryRequest:
     """An operator's command to admit a node's new data directory (a hexadecimal id), forwarded to the leader."""
 
     node: str
@@ -154,7 +154,7 @@ class AdmitRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Admissions:
+class AdmittedDirectories:
     """A message that lists the admitted data directories as (node, log index, directory id).
 
     A snapshot can skip the admission entries, so nodes send this list on each new connection and after each committed
@@ -165,7 +165,7 @@ class Admissions:
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class MembershipNotice:
     """A message with the sender's latest cluster membership, committed or not.
 
     The receiver uses it for addresses and directory ids only. Its own log decides which nodes vote.
@@ -175,7 +175,7 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeRequest:
+class MemberChangeRequest:
     """An operator's command to add or remove a member, forwarded to the leader; the response echoes `number`."""
 
     number: int
@@ -184,7 +184,7 @@ class ChangeRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeAnswer:
+class MemberChangeResponse:
     """The leader's response to a forwarded membership change.
 
     `code` is empty if the entry is in the leader's log. Otherwise `code` and `detail` describe the refusal.
@@ -223,7 +223,7 @@ class SnapshotChunk:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotAnswer:
+class SnapshotResponse:
     """A follower's report of how many bytes of a snapshot it has received.
 
     `stamp` echoes the offer or chunk. `refused` means that the complete data did not match the offer and was discarded.
@@ -247,14 +247,14 @@ Message = (
     | PreVote
     | TimeoutNow
     | LeadershipTransferRequest
-    | AdmitRequest
-    | Admissions
-    | Members
-    | ChangeRequest
-    | ChangeAnswer
+    | AdmitDirectoryRequest
+    | AdmittedDirectories
+    | MembershipNotice
+    | MemberChangeRequest
+    | MemberChangeResponse
     | SnapshotOffer
     | SnapshotChunk
-    | SnapshotAnswer
+    | SnapshotResponse
 )
 
 _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE = range(7)
@@ -309,22 +309,22 @@ def encode(message: Message) -> list[Any]:
             return [_TIMEOUT_NOW, message.term]
         case LeadershipTransferRequest():
             return [_LEADERSHIP_TRANSFER_REQUEST, message.term]
-        case AdmitRequest():
+        case AdmitDirectoryRequest():
             return [_ADMIT_REQUEST, message.node, message.directory]
-        case Admissions():
+        case AdmittedDirectories():
             return [_ADMISSIONS, message.admitted]
-        case Members(Configuration(index, members, epoch)):
+        case MembershipNotice(Configuration(index, members, epoch)):
             return [_MEMBERS, index, configuration.encode_members(members, epoch)]
-        case ChangeRequest():
+        case MemberChangeRequest():
             member = configuration.encode_members([message.member])
             return [_CHANGE_REQUEST, message.number, message.adds, member]
-        case ChangeAnswer():
+        case MemberChangeResponse():
             return [_CHANGE_RESPONSE, message.number, message.code, message.detail]
         case SnapshotOffer(term, stamp, index, last_term, length, digest):
             return [_SNAPSHOT_OFFER, term, stamp, index, last_term, length, digest]
         case SnapshotChunk(term, stamp, index, offset, data):
             return [_SNAPSHOT_CHUNK, term, stamp, index, offset, data]
-        case SnapshotAnswer(term, stamp, index, received, refused):
+        case SnapshotResponse(term, stamp, index, received, refused):
             return [_SNAPSHOT_RESPONSE, term, stamp, index, received, refused]
 
 
@@ -366,7 +366,9 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         case 9:
             if len(fields) != 2:
                 raise MessageError("a directory admission request must have two fields")
-            return AdmitRequest(_validate_node_name(fields[0]), _validate_directory_id(fields[1]))
+            return AdmitDirectoryRequest(
+                _validate_node_name(fields[0]), _validate_directory_id(fields[1])
+            )
         case 13:
             return _decode_admissions(fields)
         case 10:
@@ -377,7 +379,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             if len(fields) != 5 or type(fields[4]) is not bool:
                 raise MessageError("a snapshot response must have five fields, the last a boolean")
             term, stamp, index, received = _validate_numbers(fields[:4])
-            return SnapshotAnswer(term, stamp, index, received, fields[4])
+            return SnapshotResponse(term, stamp, index, received, fields[4])
         case 14 | 15 | 16:
             return _decode_membership_message(kind, fields)
     raise MessageError(f"unknown message kind {kind}")
@@ -399,7 +401,7 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
         entry_term, command = item
         if type(entry_term) is not int or not floor <= entry_term <= term:
             raise MessageError("entry terms must not decrease or exceed the leader's term")
-        if command[:1] != ENTRY_OWN or len(command) > entry_bytes_max:
+        if command[:1] != ENTRY_APPLICATION or len(command) > entry_bytes_max:
             check_command(command, entry_bytes_max)
         entries.append((entry_term, command))
         floor = entry_term
@@ -424,7 +426,7 @@ def _decode_snapshot_chunk(fields: list[Any]) -> SnapshotChunk:
     return SnapshotChunk(term, stamp, index, offset, fields[4])
 
 
-def _decode_admissions(fields: list[Any]) -> Admissions:
+def _decode_admissions(fields: list[Any]) -> AdmittedDirectories:
     if len(fields) != 1 or not isinstance(fields[0], list) or len(fields[0]) > ADMISSIONS_MAX:
         raise MessageError(f"directory admissions must be one list of at most {ADMISSIONS_MAX}")
     admitted = []
@@ -433,25 +435,25 @@ def _decode_admissions(fields: list[Any]) -> Admissions:
             raise MessageError("a directory admission must have three fields: node, index and id")
         (index,) = _validate_numbers(item[1:2])
         admitted.append((_validate_node_name(item[0]), index, _validate_directory_id(item[2])))
-    return Admissions(tuple(admitted))
+    return AdmittedDirectories(tuple(admitted))
 
 
 def _decode_membership_message(
     kind: int, fields: list[Any]
-) -> Members | ChangeRequest | ChangeAnswer:
+) -> MembershipNotice | MemberChangeRequest | MemberChangeResponse:
     if len(fields) != (2 if kind == _MEMBERS else 3):
         raise MessageError(f"wrong number of fields in a membership message: {len(fields)}")
     (number,) = _validate_numbers(fields[:1])
     if kind == _MEMBERS:
-        return Members(_decode_configuration(number, fields[1]))
+        return MembershipNotice(_decode_configuration(number, fields[1]))
     if kind == _CHANGE_REQUEST:
         members = _decode_configuration(0, fields[2]).members
         if type(fields[1]) is not bool or len(members) != 1:
             raise MessageError("a membership change must have a boolean and exactly one member")
-        return ChangeRequest(number, fields[1], members[0])
+        return MemberChangeRequest(number, fields[1], members[0])
     if any(type(text) is not str or len(text) > REFUSAL_CHARS_MAX for text in fields[1:]):
         raise MessageError("the code and detail of a membership response must be short strings")
-    return ChangeAnswer(number, fields[1], fields[2])
+    return MemberChangeResponse(number, fields[1], fields[2])
 
 
 def _decode_configuration(index: int, value: Any) -> Configuration:
@@ -481,7 +483,7 @@ def _validate_directory_id(value: Any) -> str:
     return str(value)
 
 
-def admission_command(node: str, directory: str) -> bytes:
+def encode_admission_entry(node: str, directory: str) -> bytes:
     """Encode the log entry that admits a new data directory for `node`."""
     return ENTRY_ADMIT + bytes.fromhex(directory) + node.encode()
 
@@ -509,7 +511,7 @@ def parse_members(index: int, command: bytes) -> Configuration:
 
 def check_command(command: bytes, entry_bytes_max: int) -> None:
     """Raise `MessageError` for a log entry that is malformed, too large or of a type that pysyncobj would unpickle."""
-    if command[:1] == ENTRY_OWN:
+    if command[:1] == ENTRY_APPLICATION:
         if len(command) > entry_bytes_max + 1:
             raise MessageError(
                 f"a log entry of {len(command) - 1} bytes is over the limit of {entry_bytes_max}"

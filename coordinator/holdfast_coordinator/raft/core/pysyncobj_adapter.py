@@ -29,7 +29,7 @@ LIBRARY_VERSION = "0.3.17"
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 """The numbers that pysyncobj uses for the three Raft roles."""
 
-NEVER = 10**9
+COMPACTION_DISABLED_THRESHOLD = 10**9
 """A threshold in seconds or entries that is high enough to disable pysyncobj's own compaction."""
 
 REQUIRED_GLOBALS = (
@@ -309,7 +309,7 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
             self.heard_at[node] = float("-inf")
         self.voters, self.learners = voters, others
 
-    def continue_from(self, index: int) -> None:
+    def advance_to_snapshot(self, index: int) -> None:
         """Advance the commit and applied indices to the last entry of a restored snapshot."""
         self.last_applied = max(self.last_applied, index)
         self.commit_index = max(self.commit_index, index)
@@ -355,8 +355,8 @@ def open_raft(
         appendEntriesBatchSizeBytes=append_bytes,
         commandsWaitLeader=False,
         dynamicMembershipChange=False,
-        logCompactionMinEntries=NEVER,
-        logCompactionMinTime=NEVER,
+        logCompactionMinEntries=COMPACTION_DISABLED_THRESHOLD,
+        logCompactionMinTime=COMPACTION_DISABLED_THRESHOLD,
     )
     places = {name: place for place, name in enumerate(sorted({node, *peers}))}
     nodes = {name: Peer(name, places[name]) for name in sorted(peers)}

@@ -10,8 +10,8 @@ from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
 from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
-    Electorate,
     Member,
+    VoterSet,
     initial_configuration,
 )
 
@@ -100,7 +100,7 @@ class Replica:
         self.stats = KernelStats()
         self.configuration: Configuration = initial_configuration([config.node, *config.peers])
         """The latest cluster membership in the log, committed or not."""
-        self.electorate = Electorate(config.node, self.configuration.voters)
+        self.voter_set = VoterSet(config.node, self.configuration.voters)
         """The voters of the latest cluster membership."""
         self.connected: set[str] = set()
         self.outbox: list[tuple[str, Message]] = []
@@ -119,7 +119,7 @@ class Replica:
         """Queue a message to be sent after the next journal sync."""
         self.outbox.append((peer, message))
 
-    def drop(self, reason: str) -> None:
+    def count_dropped_message(self, reason: str) -> None:
         """Count a discarded message under `reason`, which is a metric label."""
         self.stats.dropped[reason] += 1
 
@@ -133,7 +133,7 @@ class Replica:
         self.raft.replicate_soon()
         return index
 
-    def is_withheld(self, peer: str, index: int) -> bool:
+    def is_entry_withheld(self, peer: str, index: int) -> bool:
         """Return whether entry `index` must be withheld from a peer until that peer's removal is committed."""
         removal = self.configuration
         return self.raft.commit_index < removal.index <= index and peer not in removal.names
@@ -164,6 +164,6 @@ class Replica:
         satisfy.
         """
         if term <= self.raft.term:
-            return self.drop("notice of an older term")
+            return self.count_dropped_message("notice of an older term")
         stale = {"last_log_index": 0, "last_log_term": -1}
         self.port.deliver(peer, {"type": "request_vote", "term": term, **stale})

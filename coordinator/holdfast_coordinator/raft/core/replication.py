@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import (
-    ENTRY_OWN,
+    ENTRY_APPLICATION,
     Ack,
     Append,
-    SnapshotAnswer,
+    SnapshotResponse,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotSender
@@ -83,8 +83,8 @@ class Replication:
     def send_append(self, peer: str, message: dict[str, Any]) -> None:
         """Queue an append or heartbeat from pysyncobj, subject to flow control."""
         entries, replica = message["entries"], self._replica
-        if entries and replica.is_withheld(peer, entries[-1][1]):
-            entries = [entry for entry in entries if not replica.is_withheld(peer, entry[1])]
+        if entries and replica.is_entry_withheld(peer, entries[-1][1]):
+            entries = [entry for entry in entries if not replica.is_entry_withheld(peer, entry[1])]
             replica.raft.next_index[replica.peers[peer]] = replica.configuration.index
             self._deferred.add(peer)
             replica.port.mark_disconnected(peer)
@@ -151,10 +151,10 @@ class Replication:
         if ack.term > raft.term:
             return replica.adopt_term(peer, ack.term)
         if ack.term < raft.term or not raft.is_leader:
-            return replica.drop("ack of an older term")
+            return replica.count_dropped_message("ack of an older term")
         last_index = message_filter.last_index(replica.journal)
         if ack.stamp > replica.stamp or (ack.success and ack.next_index > last_index + 1):
-            return replica.drop("ack of what was never sent")
+            return replica.count_dropped_message("ack of what was never sent")
         node, next_index, heard_at = replica.peers[peer], raft.next_index, raft.heard_at
         match_index = raft.match_index[node]
         # After a gap, a follower rejects every append in flight. Only the first rejection moves the leader back.
@@ -199,8 +199,8 @@ class Replication:
         self._deferred.add(peer)
         replica.port.mark_disconnected(peer)
         if self._snapshots is None:
-            return replica.drop("outgoing")
-        offer = self._snapshots.needed(
+            return replica.count_dropped_message("outgoing")
+        offer = self._snapshots.next_offer(
             peer,
             term=replica.raft.term,
             first_index=replica.journal[0][1],
@@ -211,20 +211,20 @@ class Replication:
             replica.send(peer, offer)
         return None
 
-    def on_snapshot_response(self, peer: str, response: SnapshotAnswer) -> None:
+    def on_snapshot_response(self, peer: str, response: SnapshotResponse) -> None:
         """Handle a follower's snapshot progress report by sending the next chunks."""
         replica, raft = self._replica, self._replica.raft
         if response.term > raft.term:
             return replica.adopt_term(peer, response.term)
         if response.term < raft.term or not raft.is_leader or self._snapshots is None:
-            return replica.drop("answer about a snapshot of an older term")
+            return replica.count_dropped_message("answer about a snapshot of an older term")
         if response.stamp > replica.stamp:
-            return replica.drop("ack of what was never sent")
+            return replica.count_dropped_message("ack of what was never sent")
         # The peer is alive, although it acknowledges nothing yet (D20).
         node = replica.peers[peer]
         if self._admission.can_count_ack(peer, raft.match_index[node]):
             raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
-        for chunk in self._snapshots.answered(
+        for chunk in self._snapshots.next_chunks(
             peer, response, term=raft.term, new_stamp=replica.new_stamp
         ):
             replica.send(peer, chunk)
@@ -237,7 +237,7 @@ class Replication:
 
     def _finish_snapshot_transfer(self, peer: str, index: int) -> None:
         """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot."""
-        if self._snapshots is not None and self._snapshots.acknowledged(peer, index):
+        if self._snapshots is not None and self._snapshots.finish_if_caught_up(peer, index):
             self._replica.stats.snapshots_sent += 1
 
     # Proposals, and the commit index.
@@ -257,7 +257,7 @@ class Replication:
                     f"an entry of {len(payload)} bytes was proposed; the limit is "
                     f"{config.max_entry_bytes}"
                 )
-            last = raft.append_command(ENTRY_OWN + payload)
+            last = raft.append_command(ENTRY_APPLICATION + payload)
         if last > last_before or self._is_commit_notice_due:
             self.commit_notice_deadline = float("inf")
             raft.send_appends()

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core.messages import Admissions, admission_command, parse_admission
+from holdfast_coordinator.raft.core.messages import (
+    AdmittedDirectories,
+    encode_admission_entry,
+    parse_admission,
+)
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.membership.configuration import Configuration
-    from holdfast_coordinator.raft.membership.peers import PeerBook
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
 
 
 class DirectoryAdmission:
@@ -22,7 +26,7 @@ class DirectoryAdmission:
     Without a peer registry, every directory is accepted.
     """
 
-    def __init__(self, replica: Replica, registry: PeerBook | None) -> None:
+    def __init__(self, replica: Replica, registry: PeerRegistry | None) -> None:
         self._replica = replica
         self._registry = registry
         self.to_disconnect: set[str] = set()
@@ -41,7 +45,7 @@ class DirectoryAdmission:
     def peer_connected(self, peer: str) -> None:
         """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
         if self._registry is not None and (admitted := self._registry.admissions()):
-            self._replica.send(peer, Admissions(tuple(admitted)))
+            self._replica.send(peer, AdmittedDirectories(tuple(admitted)))
 
     def propose(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`, unless one is already pending.
@@ -56,7 +60,7 @@ class DirectoryAdmission:
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
             return False  # an admission counts as a membership change: only one at a time
-        command = admission_command(node, directory)
+        command = encode_admission_entry(node, directory)
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
         if not any(log[position][0] == command for position in unapplied):
@@ -91,7 +95,7 @@ class DirectoryAdmission:
             return
         self._retire_old_directory(name)
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, Admissions(tuple(registry.admissions())))
+            self._replica.send(peer, AdmittedDirectories(tuple(registry.admissions())))
 
     def record_member_directories(self, configuration: Configuration) -> None:
         """Record the data directory ids that a membership entry lists.

@@ -92,7 +92,7 @@ class Configuration:
         """Return the members with `member` added as a learner."""
         return _sort_by_name([*self.members, replace(member, votes=False)])
 
-    def with_vote(self, name: str) -> tuple[Member, ...]:
+    def with_promoted_learner(self, name: str) -> tuple[Member, ...]:
         """Return the members with `name` promoted to voter."""
         return tuple([replace(m, votes=m.votes or m.name == name) for m in self.members])
 
@@ -102,7 +102,7 @@ class Configuration:
 
 
 @dataclass(frozen=True, slots=True)
-class Electorate:
+class VoterSet:
     """The cluster's voters, as seen from one node."""
 
     node: str
@@ -220,7 +220,7 @@ def _sort_by_name(members: Iterable[Member]) -> tuple[Member, ...]:
 # Membership in snapshots.
 
 
-def wrap(configuration: Configuration | None, state: bytes) -> bytes:
+def build_snapshot_payload(configuration: Configuration | None, state: bytes) -> bytes:
     """Build a snapshot payload from the state, preceded by the membership if that has ever changed."""
     if configuration is None or configuration.index == 0:
         return state
@@ -233,7 +233,7 @@ def wrap(configuration: Configuration | None, state: bytes) -> bytes:
     )
 
 
-def unwrap(payload: bytes) -> tuple[Configuration | None, bytes]:
+def split_snapshot_payload(payload: bytes) -> tuple[Configuration | None, bytes]:
     """Split a snapshot payload into its membership (None if it never changed) and its state.
 
     Raises:

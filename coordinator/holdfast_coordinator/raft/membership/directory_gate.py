@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
-    Introduction,
-    PeerBook,
-    Verdict,
+    HandshakeIdentity,
+    HandshakeVerdict,
+    PeerRegistry,
     explain_refusal,
 )
 
@@ -27,28 +27,30 @@ class DirectoryGate:
     A refusal is logged once until its reason changes. A disk error stops the engine through `fail`.
     """
 
-    def __init__(self, registry: PeerBook, fail: Callable[[Exception], None]) -> None:
+    def __init__(self, registry: PeerRegistry, fail: Callable[[Exception], None]) -> None:
         self._fail = fail
         self._registry = registry
         self._logged_refusals: dict[tuple[str, str], str] = {}
 
-    def introduce(self) -> Introduction:
+    def build_introduction(self) -> HandshakeIdentity:
         """Return this node's identity for the handshake."""
-        return self._registry.introduce()
+        return self._registry.build_introduction()
 
-    def judge(self, peer: str, theirs: Introduction) -> Verdict:
+    def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and log a new refusal."""
-        verdict = self._registry.judge(peer, theirs)
+        verdict = self._registry.check_peer(peer, theirs)
         if verdict.code != ACCEPTED and self._is_new_refusal("judge", peer, verdict.code):
             log.warning(
                 "%s refuses %s: %s", self._registry.node, peer, explain_refusal(peer, verdict.code)
             )
         return verdict
 
-    def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
+    def on_peer_accepted(
+        self, peer: str, theirs: HandshakeIdentity, verdict: HandshakeVerdict
+    ) -> bool:
         """Record a mutually accepted handshake; return False if it cannot be saved to disk."""
         try:
-            self._registry.met(peer, theirs, verdict)
+            self._registry.on_peer_accepted(peer, theirs, verdict)
         except EngineFailure as failure:
             self._fail(failure)
             return False
@@ -56,7 +58,7 @@ class DirectoryGate:
         self._logged_refusals.pop(("refused", peer), None)
         return True
 
-    def refused_by(self, peer: str, code: str) -> None:
+    def on_refused_by_peer(self, peer: str, code: str) -> None:
         """Log that a peer refused this node, unless the same reason was already logged."""
         if self._is_new_refusal("refused", peer, code):
             log.error("%s refuses this node: %s", peer, explain_refusal(self._registry.node, code))

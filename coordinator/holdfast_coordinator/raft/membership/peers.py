@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.storage.disk import Directory
 
-PEERS_NAME = "peers"
+PEERS_FILE_NAME = "peers"
 FORMAT_VERSION = 1
 ID_BYTES = 16
 DIGEST_BYTES = 16
@@ -59,12 +59,12 @@ ACCEPTED = "accepted"
 DIRECTORY_MISMATCH = "another data directory"
 NOT_A_MEMBER = "not a member"
 NEW_DIRECTORY = "new data directory"
-OTHER_LIMITS = "other limits"
-VERDICTS = frozenset({ACCEPTED, DIRECTORY_MISMATCH, NEW_DIRECTORY, NOT_A_MEMBER, OTHER_LIMITS})
+LIMITS_MISMATCH = "other limits"
+VERDICTS = frozenset({ACCEPTED, DIRECTORY_MISMATCH, NEW_DIRECTORY, NOT_A_MEMBER, LIMITS_MISMATCH})
 
 
 @dataclass(frozen=True, slots=True)
-class Introduction:
+class HandshakeIdentity:
     """The identity that a node presents in the handshake: directory id, limits digest and membership state.
 
     Nodes with different limits would apply the same log differently, so their digests must match.
@@ -76,7 +76,7 @@ class Introduction:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class HandshakeVerdict:
     """A node's decision to accept or refuse a peer in the handshake.
 
     `admission` is the log index that admitted the peer's directory, or 0 for a founder's directory.
@@ -94,7 +94,7 @@ class RegisteredDirectory:
     admission: int
 
 
-class PeerBook:
+class PeerRegistry:
     """One node's persistent record of the data directory id of every cluster member.
 
     A change to the stored fields is on disk before the call returns. A disk error raises `EngineFailure`.
@@ -131,7 +131,7 @@ class PeerBook:
         self._restored_state_digest = ""
 
     @classmethod
-    def found_from(
+    def create_for_restore(
         cls, files: Directory, *, node: str, directory: str, members: Iterable[str], start: bytes
     ) -> None:
         """Write the `peers` file of a node restored from a backup; `start` is the digest of the restored state."""
@@ -150,7 +150,7 @@ class PeerBook:
         members: Sequence[str],
         limits: bytes = bytes(DIGEST_BYTES),
         bootstrap: bool,
-    ) -> PeerBook:
+    ) -> PeerRegistry:
         """Load the peer registry from the data directory, or create it.
 
         A new node bootstraps a cluster if `bootstrap` is set, and otherwise waits to be admitted. Call this before
@@ -162,7 +162,7 @@ class PeerBook:
         registry = cls(files, node=node, directory=directory, members=members, limits=limits)
         try:
             names = files.names()
-            if PEERS_NAME in names:
+            if PEERS_FILE_NAME in names:
                 registry._load()
                 return registry
             # A journal without this file was written by an older version, and has lost nothing.
@@ -171,7 +171,9 @@ class PeerBook:
                 registry._begin_bootstrap()
             registry._save()
         except OSError as error:
-            raise EngineFailure(f"{files.path / PEERS_NAME} cannot be used: {error}") from error
+            raise EngineFailure(
+                f"{files.path / PEERS_FILE_NAME} cannot be used: {error}"
+            ) from error
         return registry
 
     # Queries.
@@ -230,46 +232,50 @@ class PeerBook:
 
     # Handshake.
 
-    def introduce(self) -> Introduction:
+    def build_introduction(self) -> HandshakeIdentity:
         """Return this node's identity for the handshake."""
         state = FOUNDER if self.founding else MEMBER if self.is_admitted else NEWCOMER
-        return Introduction(
+        return HandshakeIdentity(
             bytes.fromhex(self.directory), self._expected_limits_digest(state), state
         )
 
-    def judge(self, peer: str, theirs: Introduction) -> Verdict:
+    def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
         if theirs.limits != self._expected_limits_digest(theirs.state):
-            return Verdict(OTHER_LIMITS)
+            return HandshakeVerdict(LIMITS_MISMATCH)
         if peer not in self.members:
-            return Verdict(NOT_A_MEMBER)
+            return HandshakeVerdict(NOT_A_MEMBER)
         directory = theirs.directory.hex()
         known = self.known.get(peer)
         if known is None:
             return self._check_unknown_peer(peer, theirs)
         if known.directory == directory and peer not in self.pending_replacements:
-            return Verdict(ACCEPTED, known.admission)
+            return HandshakeVerdict(ACCEPTED, known.admission)
         if known.directory != directory:
             self._record_refusal(peer, theirs)
-        return Verdict(DIRECTORY_MISMATCH)
+        return HandshakeVerdict(DIRECTORY_MISMATCH)
 
-    def _record_refusal(self, peer: str, theirs: Introduction) -> None:
+    def _record_refusal(self, peer: str, theirs: HandshakeIdentity) -> None:
         self.refused[peer] = theirs.directory.hex()
         self.newcomers.pop(peer, None)
         if theirs.state != MEMBER:
             self.newcomers[peer] = theirs.directory.hex()
 
-    def _check_unknown_peer(self, peer: str, theirs: Introduction) -> Verdict:
+    def _check_unknown_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         own = self.known.get(self.node)
         if self.founding and theirs.state != NEWCOMER:
-            return Verdict()
+            return HandshakeVerdict()
         is_admitted_late = not self.founding and (own is None or own.admission > 0)
         if is_admitted_late and theirs.state == MEMBER:
-            return Verdict()  # a node that joined later trusts the members that it has not seen yet
+            return (
+                HandshakeVerdict()
+            )  # a node that joined later trusts the members that it has not seen yet
         self._record_refusal(peer, theirs)
-        return Verdict(NEW_DIRECTORY)
+        return HandshakeVerdict(NEW_DIRECTORY)
 
-    def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> None:
+    def on_peer_accepted(
+        self, peer: str, theirs: HandshakeIdentity, verdict: HandshakeVerdict
+    ) -> None:
         """Record a mutually accepted handshake; `verdict` is the peer's decision about this node."""
         before = self._stored_fields()
         own = self.known.get(self.node)
@@ -373,15 +379,15 @@ class PeerBook:
     def _save(self) -> None:
         line = json.dumps(self._stored_fields(), sort_keys=True).encode()
         try:
-            replace_file(self._files, PEERS_NAME, b"%s %08x\n" % (line, crc32c(line)))
+            replace_file(self._files, PEERS_FILE_NAME, b"%s %08x\n" % (line, crc32c(line)))
         except OSError as error:
             raise EngineFailure(
-                f"{self._files.path / PEERS_NAME} cannot be written: {error}"
+                f"{self._files.path / PEERS_FILE_NAME} cannot be written: {error}"
             ) from error
 
     def _load(self) -> None:
-        where = self._files.path / PEERS_NAME
-        line, _, check = read_file(self._files, PEERS_NAME).rstrip(b"\n").rpartition(b" ")
+        where = self._files.path / PEERS_FILE_NAME
+        line, _, check = read_file(self._files, PEERS_FILE_NAME).rstrip(b"\n").rpartition(b" ")
         if check != b"%08x" % crc32c(line):
             raise EngineFailure(
                 f"{where} has a wrong checksum, so this node cannot verify its peers. Restore the file "
@@ -409,14 +415,14 @@ class PeerBook:
             self._save()
 
 
-def is_founded(path: Path) -> bool:
+def is_bootstrapped(path: Path) -> bool:
     """Return whether the data directory at `path` needs no bootstrap.
 
     The result is False if the directory is missing or still bootstrapping, and True if it belongs to a cluster or waits
     to be admitted. The file is read without a lock, by programs that are about to start all nodes.
     """
     try:
-        line = (path / PEERS_NAME).read_bytes().rpartition(b" ")[0]
+        line = (path / PEERS_FILE_NAME).read_bytes().rpartition(b" ")[0]
         return not json.loads(line)["founding"]
     except FileNotFoundError:
         return (path / "identity.json").exists()

@@ -17,7 +17,7 @@ A leader appends a change only after committing an entry of its own term. Otherw
 With an entry of term 2 committed first, either n4 has that entry and refuses n1, or n1 has it and has dropped its
 change.
 
-A node receives the entry that removes it only after the commit (`Replica.is_withheld`). Otherwise:
+A node receives the entry that removes it only after the commit (`Replica.is_entry_withheld`). Otherwise:
 
     time 0  n1 removes n2 from n1..n4, and dies when only n2 has the entry
     time 1  n3 and n4 need a third vote; n2 refuses because its log is newer, and cannot lead itself
@@ -33,9 +33,9 @@ from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     ENTRY_MEMBERS,
     ENTRY_NO_OP,
-    ChangeAnswer,
-    ChangeRequest,
-    Members,
+    MemberChangeRequest,
+    MemberChangeResponse,
+    MembershipNotice,
     encode_members_entry,
     parse_members,
 )
@@ -43,8 +43,8 @@ from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import (
     MEMBERS_MAX,
     Configuration,
-    Electorate,
     Member,
+    VoterSet,
     initial_configuration,
     is_majority,
     resolve_member_addresses,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
-    from holdfast_coordinator.raft.membership.peers import PeerBook
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Membership:
         replica: Replica,
         admission: DirectoryAdmission,
         transfer: LeadershipTransfer,
-        registry: PeerBook | None,
+        registry: PeerRegistry | None,
     ) -> None:
         self._replica = replica
         self._admission = admission
@@ -118,37 +118,37 @@ class Membership:
                 self._history.append(parse_members(index, command))
         for configuration in self._history:
             self._admission.record_member_directories(configuration)
-        self._use()
+        self._activate_configuration()
 
-    def installed(self, snapshot: Configuration | None) -> None:
+    def on_snapshot_installed(self, snapshot: Configuration | None) -> None:
         """Reset the membership to that of a snapshot installed from the leader."""
         self._history = [snapshot or self._founders]
         self._admission.record_member_directories(self._history[0])
-        self._use()
+        self._activate_configuration()
 
     def on_entry_appended(self, index: int, command: bytes) -> None:
         """Activate a newly appended membership entry, and announce it to the connected peers."""
         configuration = parse_members(index, command)
         self._history.append(configuration)
         self._admission.record_member_directories(configuration)
-        self._use()
+        self._activate_configuration()
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, Members(configuration))
+            self._replica.send(peer, MembershipNotice(configuration))
 
-    def cut(self, last_index: int) -> None:
+    def on_log_truncated(self, last_index: int) -> None:
         """Revert the membership changes whose entries were truncated after `last_index`."""
         if self._history[-1].index <= last_index:
             return
         while self._history[-1].index > last_index:
             self._history.pop()
-        self._use()
+        self._activate_configuration()
 
     def on_entry_committed(self, index: int) -> None:
         """Drop the memberships that a committed entry supersedes, and disconnect removed nodes."""
         history = self._history
         while len(history) > 1 and history[1].index <= index:
             del history[0]
-        self._use()
+        self._activate_configuration()
         replica = self._replica
         if history[-1].index == index and replica.config.node not in history[-1].names:
             # This node was removed. Its peers now refuse it, and its clients must fail over to another node.
@@ -164,20 +164,20 @@ class Membership:
         """Register a peer that passed the handshake, if pysyncobj does not know it yet."""
         if peer not in self._replica.peers:
             self._replica.register_peers([peer])
-            self._use()
+            self._activate_configuration()
 
     def peer_connected(self, peer: str) -> None:
         """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
         newest = self._newest_configuration
         if newest.index > 0:
-            self._replica.send(peer, Members(newest))
+            self._replica.send(peer, MembershipNotice(newest))
 
     def on_membership_notice(self, configuration: Configuration) -> None:
         """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
         if configuration.index > self._newest_configuration.index:
             self._peer_configuration = configuration
             self._admission.record_member_directories(configuration)
-            self._use()
+            self._activate_configuration()
 
     def update_member_address(self, member: Member, epoch: int) -> None:
         """Update a member's addresses from revision `epoch` of cluster.yml."""
@@ -186,18 +186,18 @@ class Membership:
             member, http=member.http or (known.http if known else "")
         )
         self._epoch = max(self._epoch, epoch)
-        self._use()
+        self._activate_configuration()
 
     # Changes, on the leader.
 
-    def on_request(self, peer: str, request: ChangeRequest) -> None:
+    def on_request(self, peer: str, request: MemberChangeRequest) -> None:
         """Execute a membership change that another node forwarded, and send the response."""
         try:
             self.change(adds=request.adds, member=request.member)
         except AdminRefused as refused:
-            response = ChangeAnswer(request.number, refused.code, str(refused))
+            response = MemberChangeResponse(request.number, refused.code, str(refused))
         else:
-            response = ChangeAnswer(request.number, "", "")
+            response = MemberChangeResponse(request.number, "", "")
         self._replica.send(peer, response)
 
     def change(self, *, adds: bool, member: Member) -> None:
@@ -221,16 +221,18 @@ class Membership:
             raise AdminRefused(
                 "conflict", f"{member.name} is not a member; the members are {names}"
             )
-        if (why_not := self._why_not_now()) is not None:
+        if (why_not := self._find_change_blocker()) is not None:
             raise AdminRefused("conflict", f"{why_not}; retry shortly")
         if adds:
             self._check_addition(member)
-            self._append(self._written().with_learner(member))
+            self._append_members_entry(self._configuration_for_next_entry().with_learner(member))
         else:
             self._check_removal(member.name)
-            self._append(self._written().without_member(member.name))
+            self._append_members_entry(
+                self._configuration_for_next_entry().without_member(member.name)
+            )
 
-    def advance(self) -> None:
+    def promote_learner_if_ready(self) -> None:
         """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
         replica, raft = self._replica, self._replica.raft
         learner = self._history[-1].learner
@@ -239,7 +241,7 @@ class Membership:
         name = learner.name
         if name not in replica.connected:
             directory = None if self._registry is None else self._registry.newcomers.get(name)
-            if directory is not None and self._why_not_now() is None:
+            if directory is not None and self._find_change_blocker() is None:
                 self._admission.propose(name, directory)
             return
         match = raft.match_index[replica.peers[name]]
@@ -247,7 +249,9 @@ class Membership:
         attempt = raft.term, name, 0 if known is None else known.admission
         current = self._catch_up_round
         is_new = current is None or (current.term, current.learner, current.admission) != attempt
-        if (current and not is_new and match < current.goal) or self._why_not_now() is not None:
+        if (
+            current and not is_new and match < current.goal
+        ) or self._find_change_blocker() is not None:
             return
         now, last = replica.clock(), message_filter.last_index(replica.journal)
         if current is None or is_new:
@@ -257,11 +261,13 @@ class Membership:
             self._catch_up_round = _CatchUpRound(*attempt, last, now)
         elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
             self._catch_up_round = None
-            self._append(self._written().with_vote(name))
+            self._append_members_entry(
+                self._configuration_for_next_entry().with_promoted_learner(name)
+            )
 
     # Safety checks.
 
-    def _why_not_now(self) -> str | None:
+    def _find_change_blocker(self) -> str | None:
         """Return why this leader cannot change the membership now, or None if it can."""
         replica, raft = self._replica, self._replica.raft
         log = replica.journal
@@ -332,7 +338,7 @@ class Membership:
     def _resolve_addresses(self, configuration: Configuration) -> tuple[Member, ...]:
         return resolve_member_addresses(configuration, self._configured_addresses, self._epoch)
 
-    def _written(self) -> Configuration:
+    def _configuration_for_next_entry(self) -> Configuration:
         """Return the current membership with up-to-date addresses and directory ids, as the basis of the next entry."""
         members = self.members
         if self._registry is not None:
@@ -347,16 +353,16 @@ class Membership:
             )
         return replace(self._history[-1], members=members)
 
-    def _append(self, members: tuple[Member, ...]) -> None:
+    def _append_members_entry(self, members: tuple[Member, ...]) -> None:
         command = encode_members_entry(members, self._epoch)
         self.on_entry_appended(self._replica.append(command), command)
 
-    def _use(self) -> None:
+    def _activate_configuration(self) -> None:
         """Take the voters from the latest membership, and the allowed peers from every membership that may still apply."""
         replica, configuration = self._replica, self._history[-1]
         node = replica.config.node
         replica.configuration = configuration
-        replica.electorate = Electorate(node, configuration.voters)
+        replica.voter_set = VoterSet(node, configuration.voters)
         members = self._resolve_addresses(configuration)
         if members != self.members:
             self.members = members
@@ -370,5 +376,5 @@ class Membership:
         if contacts != self.contacts:
             self.contacts = contacts
         replica.register_peers(contacts)
-        voters = {replica.peers[name] for name in replica.electorate.others}
+        voters = {replica.peers[name] for name in replica.voter_set.others}
         replica.raft.reconfigure(voters, set(replica.peers.values()) - voters)

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, Job
+from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
@@ -120,8 +120,8 @@ def trim_journal(kernel: Kernel, journal: Any, index: int, config: CompactionCon
         len(journal) > JOURNAL_GROWTH_FACTOR_MAX * config.after_entries
         or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * config.after_bytes
     )
-    if is_large or not kernel.is_needed_before(start):
-        kernel.cut_log(start)
+    if is_large or not kernel.has_follower_behind(start):
+        kernel.compact_log(start)
 
 
 class Compactor:
@@ -154,7 +154,7 @@ class Compactor:
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = threading.Event()
 
-    def consider(self) -> None:
+    def start_if_due(self) -> None:
         """Start taking a snapshot if one is due; called about once a second."""
         if self._task is not None or self._clock() < self._retry_at:
             return
@@ -162,7 +162,7 @@ class Compactor:
         if is_snapshot_due(self._config, entries=entries, size=self._kernel.bytes_since_snapshot):
             self._start_snapshot()
 
-    async def take_now(self) -> SnapshotInfo | None:
+    async def take_snapshot_now(self) -> SnapshotInfo | None:
         """Take a snapshot now, returning None if nothing new was applied or the attempt failed.
 
         If a snapshot is already in progress, wait for that one. Failures are logged.
@@ -206,7 +206,7 @@ class Compactor:
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_SECONDS):
                 # The thread only waits. Starting the subprocess from it does not copy this process's memory.
-                info = await asyncio.to_thread(self._work, job)
+                info = await asyncio.to_thread(self._run_subprocess, job)
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
                 self._process.kill()
@@ -240,7 +240,7 @@ class Compactor:
         log.info("snapshot_taken", extra=log_fields)
         return info
 
-    def _record_failure(self, job: Job, error: Exception) -> None:
+    def _record_failure(self, job: SnapshotJob, error: Exception) -> None:
         if self._stopped.is_set():
             return
         self._store.remove(job.output)
@@ -254,9 +254,9 @@ class Compactor:
             str(error) or "timed out",
         )
 
-    def _build_job(self) -> Job:
+    def _build_job(self) -> SnapshotJob:
         index = self._durable_applied_index()
-        return Job(
+        return SnapshotJob(
             data_dir=str(self._directory.path),
             directory_id=self._directory.id,
             cluster=self._directory.cluster,
@@ -268,7 +268,7 @@ class Compactor:
             version=JOB_VERSION,
         )
 
-    def _work(self, job: Job) -> SnapshotInfo:
+    def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
         """Run the snapshot subprocess and block until it finishes, raising `SnapshotError` on failure."""
         try:
             process = subprocess.Popen(  # noqa: S603 - the command is the host's own

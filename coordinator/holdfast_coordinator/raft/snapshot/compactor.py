@@ -7,7 +7,7 @@
 
 The protocol:
 
-    parent   starts it, writes one line of JSON (`Job`), keeps the pipe open
+    parent   starts it, writes one line of JSON (`SnapshotJob`), keeps the pipe open
     child    reads, replays, writes, syncs, reads back, checks
     child    writes one line of JSON: {"index", "term", "length", "digest"}, or {"error"}
 
@@ -28,14 +28,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
+    ENTRY_APPLICATION,
     ENTRY_MEMBERS,
     ENTRY_NO_OP,
-    ENTRY_OWN,
     MessageError,
     parse_members,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.membership.configuration import unwrap, wrap
+from holdfast_coordinator.raft.membership.configuration import (
+    build_snapshot_payload,
+    split_snapshot_payload,
+)
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
@@ -75,7 +78,7 @@ class Replayer(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class SnapshotJob:
     """A node's request to its snapshot subprocess; `parameters` are passed on to the `Replayer`."""
 
     data_dir: str
@@ -98,7 +101,7 @@ class Job:
         return json.dumps(asdict(self))
 
     @classmethod
-    def from_json(cls, line: str) -> Job:
+    def from_json(cls, line: str) -> SnapshotJob:
         """Parse a job from JSON, raising `ValueError` or `TypeError` if it is invalid or too new."""
         job = cls(**json.loads(line))
         if job.version > JOB_VERSION:
@@ -110,12 +113,16 @@ class Job:
 
 
 def compact(
-    files: Directory, job: Job, new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]
+    files: Directory,
+    job: SnapshotJob,
+    new_replayer: Callable[[dict[str, Any], bytes | None], Replayer],
 ) -> SnapshotInfo:
     """Build the job's snapshot in a temporary file, raising `SnapshotError` on failure."""
     try:
         store = SnapshotStore(files, cluster=job.cluster, life=0)
-        members, payload = unwrap(store.load(job.base)[1]) if job.base else (None, None)
+        members, payload = (
+            split_snapshot_payload(store.load(job.base)[1]) if job.base else (None, None)
+        )
         state = new_replayer(job.parameters, payload)
         entries = read_committed(
             files,
@@ -126,7 +133,7 @@ def compact(
             through_term=job.term,
         )
         for command, index, term in entries:
-            if command[:1] == ENTRY_OWN:
+            if command[:1] == ENTRY_APPLICATION:
                 state.apply(index, term, command[1:])
             elif command[:1] == ENTRY_MEMBERS:
                 members = parse_members(index, command)
@@ -138,7 +145,7 @@ def compact(
             cluster=job.cluster,
             index=job.index,
             term=job.term,
-            payload=wrap(members, state.snapshot()),
+            payload=build_snapshot_payload(members, state.snapshot()),
         )
     except (EntriesUnavailable, MessageError, SnapshotFileError, OSError, ValueError) as error:
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error
@@ -147,7 +154,7 @@ def compact(
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
     """Run one snapshot job from standard input and return the process's exit code."""
     _limit_own_resources()
-    job = Job.from_json(_read_job_line())
+    job = SnapshotJob.from_json(_read_job_line())
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
         info = compact(OsDirectory(Path(job.data_dir)), job, new_replayer)

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core.messages import (
     Ack,
-    SnapshotAnswer,
     SnapshotChunk,
     SnapshotOffer,
+    SnapshotResponse,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import configuration
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 
-def restoring(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
+def restore_in_steps(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
     """Load a snapshot into the state machine in steps, raising `EngineFailure` if it is unreadable."""
     try:
         yield from host.restore(info.index, info.term, payload)
@@ -88,14 +88,14 @@ class SnapshotInstaller:
 
     def on_snapshot(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
         """Handle a snapshot offer or chunk from the leader."""
-        if not self._election.heard_leader(peer, message.term):
+        if not self._election.accept_leader_message(peer, message.term):
             return
         replica = self._replica
         heartbeat = {"type": "append_entries", "term": message.term}
         replica.port.deliver(peer, heartbeat | {"commit_index": replica.raft.commit_index})
         term, receiver = replica.raft.term, self._receiver
         if receiver is None:
-            return replica.drop("snapshot where none is kept")
+            return replica.count_dropped_message("snapshot where none is kept")
         if isinstance(message, SnapshotOffer) and replica.has_entry(
             message.index, message.last_term
         ):
@@ -108,16 +108,16 @@ class SnapshotInstaller:
             else receiver.receive_chunk(message.index, message.offset, message.data)
         )
         if received is None:
-            return replica.drop("piece of a snapshot out of order")
+            return replica.count_dropped_message("piece of a snapshot out of order")
         try:
             complete = receiver.finish_if_complete()
         except SnapshotFileError:
-            replica.drop("snapshot that is not what was offered")
-            return replica.send(peer, SnapshotAnswer(term, message.stamp, message.index, 0, True))
+            replica.count_dropped_message("snapshot that is not what was offered")
+            return replica.send(peer, SnapshotResponse(term, message.stamp, message.index, 0, True))
         if complete is not None:
             self.begin(complete, peer, message.stamp)
         return replica.send(
-            peer, SnapshotAnswer(term, message.stamp, message.index, received, False)
+            peer, SnapshotResponse(term, message.stamp, message.index, received, False)
         )
 
     def _on_offer(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
@@ -133,8 +133,8 @@ class SnapshotInstaller:
         """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
-        members, state = configuration.unwrap(self._store.payload(snapshot))
-        steps = restoring(self._replica.host, snapshot.info, state)
+        members, state = configuration.split_snapshot_payload(self._store.payload(snapshot))
+        steps = restore_in_steps(self._replica.host, snapshot.info, state)
         self.installation = PendingInstallation(
             snapshot, members, steps, peer, self._replica.raft.term, stamp
         )
@@ -180,9 +180,9 @@ class SnapshotInstaller:
         info = snapshot.info
         assert store is not None  # noqa: S101 - a receiver has a store
         store.commit_temporary(snapshot.name, info)
-        recovery.reset(replica.journal, info)
-        replica.raft.continue_from(info.index)
-        self._membership.installed(installation.members)
+        recovery.reset_log_to_snapshot(replica.journal, info)
+        replica.raft.advance_to_snapshot(info.index)
+        self._membership.on_snapshot_installed(installation.members)
         store.remove_older_snapshots()
         replica.bytes_since_snapshot = 0
         replica.stats.snapshots_installed += 1

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from holdfast_coordinator.raft.core.messages import (
     SNAPSHOT_CHUNK_BYTES,
-    SnapshotAnswer,
     SnapshotChunk,
     SnapshotOffer,
+    SnapshotResponse,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.snapshots import (
@@ -68,16 +68,16 @@ class SnapshotSender:
 
     store: SnapshotStore
     offer_every_s: float
-    to: dict[str, _PeerTransfer] = field(default_factory=dict)
+    transfers: dict[str, _PeerTransfer] = field(default_factory=dict)
 
-    def needed(
+    def next_offer(
         self, peer: str, *, term: int, first_index: int, now: float, new_stamp: Callable[[], int]
     ) -> SnapshotOffer | None:
         """Return a snapshot offer for a peer that needs entries before the log's `first_index`.
 
         Return None if there is no snapshot, or the last offer was too recent.
         """
-        transfer = self.to.get(peer)
+        transfer = self.transfers.get(peer)
         if transfer is not None and transfer.reader.info.index < first_index:
             # The log no longer continues from this snapshot, so a newer one exists. Send that instead.
             self.cancel(peer)
@@ -85,7 +85,7 @@ class SnapshotSender:
         if transfer is None:
             if self.store.newest is None:
                 return None
-            transfer = self.to[peer] = _PeerTransfer(self.store.open(self.store.newest))
+            transfer = self.transfers[peer] = _PeerTransfer(self.store.open(self.store.newest))
         if now < transfer.offered_at + self.offer_every_s:
             return None
         transfer.offered_at = now
@@ -95,11 +95,11 @@ class SnapshotSender:
             term, transfer.offer_stamp, info.index, info.term, info.length, info.digest
         )
 
-    def answered(
-        self, peer: str, response: SnapshotAnswer, *, term: int, new_stamp: Callable[[], int]
+    def next_chunks(
+        self, peer: str, response: SnapshotResponse, *, term: int, new_stamp: Callable[[], int]
     ) -> list[SnapshotChunk]:
         """Process a peer's transfer progress and return the snapshot chunks to send next."""
-        transfer = self.to.get(peer)
+        transfer = self.transfers.get(peer)
         if transfer is None or transfer.reader.info.index != response.index:
             return []
         info = transfer.reader.info
@@ -122,12 +122,12 @@ class SnapshotSender:
             transfer.sent += len(data)
         return chunks
 
-    def acknowledged(self, peer: str, index: int) -> bool:
+    def finish_if_caught_up(self, peer: str, index: int) -> bool:
         """End a peer's snapshot transfer if its acknowledged log index has reached the snapshot.
 
         Return True if a transfer ended and the snapshot had been sent completely.
         """
-        transfer = self.to.get(peer)
+        transfer = self.transfers.get(peer)
         if transfer is None or index < transfer.reader.info.index:
             return False
         self.cancel(peer)
@@ -135,13 +135,13 @@ class SnapshotSender:
 
     def cancel(self, peer: str) -> None:
         """Cancel the snapshot transfer to `peer`, if any."""
-        transfer = self.to.pop(peer, None)
+        transfer = self.transfers.pop(peer, None)
         if transfer is not None:
             transfer.reader.close()
 
     def close(self) -> None:
         """Cancel all snapshot transfers."""
-        for peer in list(self.to):
+        for peer in list(self.transfers):
             self.cancel(peer)
 
     def _verify_local_snapshot(self, transfer: _PeerTransfer) -> None:

@@ -64,13 +64,13 @@ class SnapshotInfo:
     digest: bytes
 
 
-def describe(index: int, term: int, payload: bytes) -> SnapshotInfo:
+def describe_snapshot(index: int, term: int, payload: bytes) -> SnapshotInfo:
     """Compute the `SnapshotInfo` of a snapshot payload."""
     return SnapshotInfo(index, term, len(payload), hashlib.sha256(payload).digest())
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class SnapshotHeader:
     """The header of a snapshot file.
 
     `installed` is True if the snapshot came from a leader, in which case the local journal may end before it.
@@ -93,7 +93,7 @@ def parse_snapshot_index(name: str) -> int:
     return int(digits) if is_number and name == file_name(int(digits)) else 0
 
 
-def encode_header(header: Header) -> bytes:
+def encode_header(header: SnapshotHeader) -> bytes:
     """Encode a snapshot header as `HEADER_BYTES` bytes."""
     info, cluster = header.info, header.cluster.encode()
     fields = _HEADER.pack(
@@ -114,7 +114,7 @@ def encode_header(header: Header) -> bytes:
     return body + _CRC.pack(crc32c(body))
 
 
-def decode_header(data: bytes) -> Header:
+def decode_header(data: bytes) -> SnapshotHeader:
     """Decode and validate a snapshot header, raising `SnapshotFileError` if it is invalid."""
     if len(data) < HEADER_BYTES:
         raise SnapshotFileError(
@@ -132,7 +132,9 @@ def decode_header(data: bytes) -> Header:
     if _CRC.unpack_from(data, len(body))[0] != crc32c(body):
         raise SnapshotFileError("the snapshot header's checksum is wrong")
     cluster = body[_HEADER.size : _HEADER.size + name_bytes].decode()
-    return Header(SnapshotInfo(index, term, length, digest), cluster, bool(flags & _FLAG_INSTALLED))
+    return SnapshotHeader(
+        SnapshotInfo(index, term, length, digest), cluster, bool(flags & _FLAG_INSTALLED)
+    )
 
 
 class ReadableFile(Protocol):
@@ -145,7 +147,7 @@ class ReadableFile(Protocol):
         """Read up to `length` bytes at `offset`."""
 
 
-def check_file(file: ReadableFile) -> Header:
+def check_file(file: ReadableFile) -> SnapshotHeader:
     """Verify a snapshot file's size and checksums and return its header, or raise `SnapshotFileError`."""
     header = decode_header(file.read(0, HEADER_BYTES))
     size = HEADER_BYTES + header.info.length
@@ -163,7 +165,7 @@ def check_file(file: ReadableFile) -> Header:
     return header
 
 
-def inspect(path: Path) -> tuple[Header, bytes]:
+def inspect(path: Path) -> tuple[SnapshotHeader, bytes]:
     """Verify the snapshot file at `path`, without changing it, and return its header and payload.
 
     Raises:
@@ -178,7 +180,7 @@ def inspect(path: Path) -> tuple[Header, bytes]:
 class SnapshotWriter:
     """A writer that appends a snapshot's chunks to a temporary file."""
 
-    def __init__(self, files: Directory, name: str, header: Header) -> None:
+    def __init__(self, files: Directory, name: str, header: SnapshotHeader) -> None:
         self.info = header.info
         self.name = name
         self.received = 0
@@ -273,7 +275,7 @@ class SnapshotStore:
         """Return the log indexes of the completed snapshots, newest first."""
         return sorted(filter(None, map(parse_snapshot_index, self._files.names())), reverse=True)
 
-    def load(self, index: int) -> tuple[Header, bytes]:
+    def load(self, index: int) -> tuple[SnapshotHeader, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
 
         Raises:
@@ -310,7 +312,7 @@ class SnapshotStore:
 
     def receive(self, info: SnapshotInfo) -> SnapshotWriter:
         """Create a writer for a snapshot arriving from the leader."""
-        header = Header(info, self._cluster, installed=True)
+        header = SnapshotHeader(info, self._cluster, installed=True)
         return SnapshotWriter(self._files, self.new_temporary_name(info.index), header)
 
     def payload(self, complete: SnapshotWriter) -> bytes:
@@ -389,8 +391,8 @@ def write_snapshot(
         SnapshotFileError: The file read back is invalid.
         OSError: A disk operation failed.
     """
-    info = describe(index, term, payload)
-    writer = SnapshotWriter(files, name, Header(info, cluster, installed=False))
+    info = describe_snapshot(index, term, payload)
+    writer = SnapshotWriter(files, name, SnapshotHeader(info, cluster, installed=False))
     writer.write_all(payload)
     writer.finish()
     with closing(files.open(name)) as file:

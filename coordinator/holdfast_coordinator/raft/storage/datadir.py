@@ -25,8 +25,8 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage.disk import (
     TEMPORARY_SUFFIX,
     Directory,
+    DirectoryLocked,
     Disk,
-    Locked,
     OsDisk,
     read_file,
     replace_file,
@@ -40,7 +40,7 @@ FORMAT_VERSION = 1
 LOCK_FILE = "lock"
 IDENTITY_FILE = "identity.json"
 BOOT_COUNTER_FILE = "boot"
-LIMITS_NAME = "limits"
+LIMITS_FILE = "limits"
 ID_BYTES = 16  # random: two directories never share an id
 
 
@@ -104,7 +104,7 @@ def lock_directory(files: Directory) -> None:
     """Lock the data directory for this process, or raise `EngineFailure` if it is in use."""
     try:
         files.lock(LOCK_FILE, str(os.getpid()))
-    except Locked as locked:
+    except DirectoryLocked as locked:
         holder = f"pid {locked.args[0]}" if locked.args[0] else "pid unknown"
         raise EngineFailure(
             f"data directory {files.path} is in use by a running node ({holder}); "
@@ -194,9 +194,9 @@ def check_limits(files: Directory, digest: bytes) -> None:
         EngineFailure: The limits differ.
     """
     try:
-        stored = read_file(files, LIMITS_NAME)
+        stored = read_file(files, LIMITS_FILE)
     except FileNotFoundError:
-        replace_file(files, LIMITS_NAME, digest.hex().encode() + b"\n")
+        replace_file(files, LIMITS_FILE, digest.hex().encode() + b"\n")
         return
     if stored != digest.hex().encode() + b"\n":
         raise EngineFailure(

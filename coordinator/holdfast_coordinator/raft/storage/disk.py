@@ -32,7 +32,7 @@ ZEROS_CHUNK_BYTES = (
 )  # write size for filling a file with zeros where fallocate is unavailable
 
 
-class Locked(Exception):
+class DirectoryLocked(Exception):
     """Another process holds the directory lock; `args[0]` identifies that process."""
 
 
@@ -201,7 +201,7 @@ class OsDirectory:
         except BlockingIOError:
             other = os.pread(descriptor, 64, 0).decode("ascii", "replace").strip()
             os.close(descriptor)
-            raise Locked(other) from None
+            raise DirectoryLocked(other) from None
         except OSError:
             os.close(descriptor)
             raise

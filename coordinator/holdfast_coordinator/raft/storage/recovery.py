@@ -28,7 +28,7 @@ from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.raft.snapshot.snapshots import Header, SnapshotStore
+    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotHeader, SnapshotStore
 
 log = logging.getLogger("holdfast_coordinator.raft.recovery")
 
@@ -39,14 +39,14 @@ _RECOVERY_ADVICE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoredSnapshot:
     """The snapshot loaded at startup, from which the journal continues."""
 
     info: SnapshotInfo
     payload: bytes
 
 
-def recover(journal: Any, store: SnapshotStore) -> Restored | None:
+def recover(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
     """Load the newest usable snapshot and durably reconcile the journal with it.
 
     A damaged snapshot is skipped only if the journal can rebuild the same state from an older snapshot or from entry 1.
@@ -69,7 +69,7 @@ def recover(journal: Any, store: SnapshotStore) -> Restored | None:
         store.newest = header.info
         store.remove_older_snapshots()
         store.remove_temporary_files()
-        return Restored(header.info, payload)
+        return RestoredSnapshot(header.info, payload)
     if damaged and not (len(journal) and journal[0][1] == 1):
         raise SnapshotError(
             f"{damaged[0]}; the journal no longer has the entries needed to rebuild this snapshot. {_RECOVERY_ADVICE}"
@@ -84,7 +84,7 @@ def recover(journal: Any, store: SnapshotStore) -> Restored | None:
     return None
 
 
-def reset(journal: Any, info: SnapshotInfo) -> None:
+def reset_log_to_snapshot(journal: Any, info: SnapshotInfo) -> None:
     """Replace the whole log, durably, with one placeholder for the snapshot's last entry.
 
     The placeholder is never sent or applied; pysyncobj reads only its index and term.
@@ -96,7 +96,7 @@ def reset(journal: Any, info: SnapshotInfo) -> None:
 
 
 def _reconcile_journal(
-    journal: Any, store: SnapshotStore, header: Header, damaged: list[str]
+    journal: Any, store: SnapshotStore, header: SnapshotHeader, damaged: list[str]
 ) -> None:
     info = header.info
     where = store.path(info.index)
@@ -119,7 +119,7 @@ def _reconcile_journal(
             f"snapshot {where} was taken from this journal, which now {found}{because}. {_RECOVERY_ADVICE}"
         )
     log.info("finishing the interrupted installation of %s", where)
-    reset(journal, info)
+    reset_log_to_snapshot(journal, info)
 
 
 def _log_damaged_snapshots(damaged: list[str]) -> None:

@@ -15,8 +15,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.membership.peers import PeerBook
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore, describe
+from holdfast_coordinator.raft.membership.peers import PeerRegistry
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotInfo,
+    SnapshotStore,
+    describe_snapshot,
+)
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.datadir import (
     ID_BYTES,
@@ -44,7 +48,7 @@ Every new journal has a committed entry 1. A different entry 1 would conflict wi
 
 
 @dataclass(frozen=True, slots=True)
-class Seed:
+class InitialState:
     """The initial state of a restored cluster, as of log entry `index` in `term`.
 
     An index below `START_INDEX_MIN` is raised to that value.
@@ -56,8 +60,8 @@ class Seed:
     payload: bytes
 
 
-def seed_all(
-    seed: Seed,
+def seed_data_directories(
+    seed: InitialState,
     directories: Mapping[str, Path],
     members: Sequence[str],
     *,
@@ -72,7 +76,7 @@ def seed_all(
         EngineFailure: A directory is in use, not empty or not writable.
     """
     seed = replace(seed, index=max(seed.index, START_INDEX_MIN))
-    info = describe(seed.index, seed.term, seed.payload)
+    info = describe_snapshot(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
         opened: dict[str, Directory] = {}
         for node, path in directories.items():
@@ -111,7 +115,7 @@ def _open_empty_directory(disk: Disk, path: Path) -> Directory:
 
 
 def _write_initial_state(
-    seed: Seed,
+    seed: InitialState,
     info: SnapshotInfo,
     files: Directory,
     node: str,
@@ -126,9 +130,9 @@ def _write_initial_state(
     store.commit_temporary(writer.name, info)
     store.load(info.index)  # read back to verify
     journal = Journal(directory)
-    recovery.reset(journal, info)
+    recovery.reset_log_to_snapshot(journal, info)
     journal._destroy()
-    PeerBook.found_from(
+    PeerRegistry.create_for_restore(
         files, node=node, directory=directory_id, members=members, start=info.digest
     )
     write_boot_counter(files, 0)

@@ -49,7 +49,7 @@ class JournalContents:
     entries: tuple[Entry, ...]
 
 
-def inspect(path: Path) -> JournalContents:
+def inspect_journal(path: Path) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
     try:
         identity = json.loads((path / IDENTITY_FILE).read_bytes())

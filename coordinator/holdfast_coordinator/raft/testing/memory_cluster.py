@@ -143,7 +143,7 @@ class ClusterNode(Protocol):
     def tick(self) -> None:
         """Run the election and replication work that is due."""
 
-    def release(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
+    def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
         """Sync the journal and send the queued messages through `deliver`."""
 
     def next_deadline(self) -> float | None:
@@ -216,11 +216,11 @@ class Cluster:
             self.heal(pair[0], pair[1])
         self._held.clear()
 
-    def hold(self, sender: str, receiver: str) -> None:
+    def pause_link(self, sender: str, receiver: str) -> None:
         """Delay all messages from `sender` to `receiver` without breaking the connection."""
         self._held.add((sender, receiver))
 
-    def let_go(self, sender: str, receiver: str) -> None:
+    def resume_link(self, sender: str, receiver: str) -> None:
         """Resume delivery of the delayed messages from `sender` to `receiver`."""
         self._held.discard((sender, receiver))
 
@@ -271,7 +271,7 @@ class Cluster:
         """Tick one node and send its outgoing messages."""
         node = self.nodes[name]
         node.tick()
-        node.release(lambda peer, messages: self._send(name, peer, messages))
+        node.sync_and_send(lambda peer, messages: self._send(name, peer, messages))
 
     # Helpers.
 

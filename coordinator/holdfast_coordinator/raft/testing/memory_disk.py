@@ -16,7 +16,7 @@ import os
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from holdfast_coordinator.raft.storage.disk import Locked
+from holdfast_coordinator.raft.storage.disk import DirectoryLocked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -57,7 +57,7 @@ class Unlink(NamedTuple):
 Effect = Write | Resize | Link | Unlink
 
 
-class Step(NamedTuple):
+class DiskOperation(NamedTuple):
     """A disk operation that is about to run: create, rename, remove, sync directory, write, reserve or sync."""
 
     call: str
@@ -77,7 +77,7 @@ class _FileSystemState:
             {inode: bytearray(data) for inode, data in self.bytes.items()},
         )
 
-    def take(self, effect: Effect) -> None:
+    def apply_effect(self, effect: Effect) -> None:
         match effect:
             case Write():
                 inode, offset, data = effect
@@ -105,7 +105,7 @@ class MemoryDisk:
     """An in-memory disk that simulates process kills, power cuts and I/O errors."""
 
     def __init__(self) -> None:
-        self.before: Callable[[Step], None] | None = None
+        self.before: Callable[[DiskOperation], None] | None = None
         self.unsynced: list[Effect] = []
         """The changes that a power cut may lose, oldest first."""
         self.steps = 0
@@ -134,7 +134,7 @@ class MemoryDisk:
         disk = MemoryDisk()
         disk._safe, disk._inodes = self._safe.copy(), self._inodes
         for effect in survivors:
-            disk._safe.take(effect)
+            disk._safe.apply_effect(effect)
         disk._seen = disk._safe.copy()
         return disk
 
@@ -180,11 +180,11 @@ class MemoryDisk:
         """Count a disk operation and call the fault injection hook."""
         self.steps += 1
         if self.before is not None:
-            self.before(Step(call, name))
+            self.before(DiskOperation(call, name))
 
-    def do(self, effect: Effect) -> None:
+    def record_effect(self, effect: Effect) -> None:
         """Apply a change to the cache and record it as unsynced."""
-        self._seen.take(effect)
+        self._seen.apply_effect(effect)
         self.unsynced.append(effect)
 
     def new_inode(self) -> int:
@@ -192,7 +192,7 @@ class MemoryDisk:
         self._inodes += 1
         return self._inodes
 
-    def settle(self, synced: int | Path | None = None, *, is_lost: bool = False) -> None:
+    def flush_effects(self, synced: int | Path | None = None, *, is_lost: bool = False) -> None:
         """Make the unsynced changes of one inode or directory durable, or discard them if `is_lost`.
 
         With `synced=None`, all changes are affected. The first field of each effect is its inode or directory.
@@ -202,7 +202,7 @@ class MemoryDisk:
             if synced is not None and effect[0] != synced:
                 left.append(effect)
             elif not is_lost:
-                self._safe.take(effect)
+                self._safe.apply_effect(effect)
         self.unsynced = left
 
 
@@ -232,7 +232,7 @@ class MemoryDirectory:
         """Create an empty file, replacing any file with that name."""
         self._disk.step("create", name)
         inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
-        self._disk.do(Link(self.path, name, inode))
+        self._disk.record_effect(Link(self.path, name, inode))
         return MemoryFile(self._disk, name, inode)
 
     def open(self, name: str) -> MemoryFile:
@@ -244,22 +244,22 @@ class MemoryDirectory:
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file with the new name."""
         self._disk.step("rename", new)
-        self._disk.do(Link(self.path, new, self._names[old], old))
+        self._disk.record_effect(Link(self.path, new, self._names[old], old))
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
         self._disk.step("remove", name)
-        self._disk.do(Unlink(self.path, name))
+        self._disk.record_effect(Unlink(self.path, name))
 
     def sync(self) -> None:
         """Make the directory's file names durable."""
         self._disk.step("sync directory", "")
-        self._disk.settle(self.path)
+        self._disk.flush_effects(self.path)
 
     def lock(self, name: str, holder: str) -> None:
         """Take the named lock file, or raise if it is already held."""
         if (self.path, name) in self._disk._locks:
-            raise Locked(self._disk._locks[self.path, name])
+            raise DirectoryLocked(self._disk._locks[self.path, name])
         self._disk._locks[self.path, name] = holder
         self._locked.add(name)
 
@@ -293,22 +293,22 @@ class MemoryFile:
     def write(self, offset: int, data: bytes) -> None:
         """Write `data` to the file at `offset`, without syncing."""
         self._disk.step("write", self.name)
-        self._disk.do(Write(self._inode, offset, bytes(data)))
+        self._disk.record_effect(Write(self._inode, offset, bytes(data)))
 
     def reserve(self, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes."""
         if len(self._bytes) < size:
             self._disk.step("reserve", self.name)
-            self._disk.do(Resize(self._inode, size))
+            self._disk.record_effect(Resize(self._inode, size))
 
     def sync(self) -> None:
         """Make the file's changes durable, or lose them if an I/O error is injected."""
         try:
             self._disk.step("sync", self.name)
         except OSError:
-            self._disk.settle(self._inode, is_lost=True)
+            self._disk.flush_effects(self._inode, is_lost=True)
             raise
-        self._disk.settle(self._inode)
+        self._disk.flush_effects(self._inode)
 
     def close(self) -> None:
         """Close the file without syncing it."""

@@ -21,8 +21,8 @@ from holdfast_coordinator.raft.membership.peers import (
     ID_BYTES,
     MEMBER,
     VERDICTS,
-    Introduction,
-    Verdict,
+    HandshakeIdentity,
+    HandshakeVerdict,
 )
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAGIC = b"HFraft2\n"
 NONCE_BYTES = 32
 PROOF_BYTES = 32
-CODE_BYTES = 16
+MAC_BYTES = 16
 """The length of a frame's truncated HMAC-SHA256; 128 bits are enough to prevent forgery."""
 NAME_BYTES_MAX = 255
 INTRODUCTION_BYTES = 1 + ID_BYTES + DIGEST_BYTES
@@ -41,23 +41,23 @@ HELLO_BYTES_MAX = (
 KIND_RAFT, KIND_APPLICATION, KIND_VERDICT = 0, 1, 2
 VERDICT_SEQUENCE = 2**64 - 1
 """The sequence number reserved for the handshake's accept-or-reject frame; later frames count from 0."""
-LENGTH = struct.Struct("<I")
-LENGTH_BYTES = LENGTH.size
+LENGTH_PREFIX = struct.Struct("<I")
+LENGTH_BYTES = LENGTH_PREFIX.size
 _SEQUENCE = struct.Struct("<Q")
 _HMAC_CACHE_SIZE = 64
 """The number of cached HMAC keys; each connection uses two."""
 
 
-class Rejected(Exception):  # the reasons are metric labels
+class ConnectionRejected(Exception):  # the reasons are metric labels
     """A peer sent invalid data and its connection must be closed; `args[0]` is a fixed reason."""
 
 
-def hello(
+def encode_hello(
     cluster: str,
     sender: str,
     receiver: str,
     nonce: bytes,
-    introduction: Introduction = Introduction(),  # noqa: B008 - frozen
+    introduction: HandshakeIdentity = HandshakeIdentity(),  # noqa: B008 - frozen
 ) -> bytes:
     """Encode the hello message with which each side opens the handshake."""
     parts = [name.encode() for name in (cluster, sender, receiver)]
@@ -66,44 +66,46 @@ def hello(
     return MAGIC + names + identity + nonce
 
 
-def parse_hello(data: bytes) -> tuple[str, str, str, Introduction]:
+def parse_hello(data: bytes) -> tuple[str, str, str, HandshakeIdentity]:
     """Parse a hello into `(cluster, sender, receiver, introduction)`, or raise `ConnectionRejected`."""
     if not data.startswith(MAGIC):
-        raise Rejected("not a peer")
+        raise ConnectionRejected("not a peer")
     names, position = [], len(MAGIC)
     for _ in range(3):
         length = data[position] if position < len(data) else 0
         part = data[position + 1 : position + 1 + length]
         if not part or len(part) != length:
-            raise Rejected("malformed hello")
+            raise ConnectionRejected("malformed hello")
         try:
             names.append(part.decode())
         except UnicodeDecodeError:
-            raise Rejected("malformed hello") from None
+            raise ConnectionRejected("malformed hello") from None
         position += 1 + length
     identity = data[position : position + INTRODUCTION_BYTES]
     if len(data) != position + INTRODUCTION_BYTES + NONCE_BYTES or identity[0] > MEMBER:
-        raise Rejected("malformed hello")
-    introduction = Introduction(identity[1 : 1 + ID_BYTES], identity[1 + ID_BYTES :], identity[0])
+        raise ConnectionRejected("malformed hello")
+    introduction = HandshakeIdentity(
+        identity[1 : 1 + ID_BYTES], identity[1 + ID_BYTES :], identity[0]
+    )
     return names[0], names[1], names[2], introduction
 
 
-def decode_verdict(body: bytes) -> Verdict:
+def decode_verdict(body: bytes) -> HandshakeVerdict:
     """Decode a peer's decision to accept or reject this node, raising `ConnectionRejected` if malformed."""
     fields = _unpack_body(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
-        raise Rejected("malformed verdict")
+        raise ConnectionRejected("malformed verdict")
     _, code, admission = fields
     if type(code) is not str or code not in VERDICTS:
-        raise Rejected("malformed verdict")
+        raise ConnectionRejected("malformed verdict")
     if type(admission) is not int or not 0 <= admission < NUMBER_MAX:
-        raise Rejected("malformed verdict")
-    return Verdict(code, admission)
+        raise ConnectionRejected("malformed verdict")
+    return HandshakeVerdict(code, admission)
 
 
-def proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
+def compute_proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
     """Compute the HMAC over `role` and both hello messages that proves knowledge of the cluster secret."""
-    text = b"".join(LENGTH.pack(len(part)) + part for part in (role, dialer, acceptor))
+    text = b"".join(LENGTH_PREFIX.pack(len(part)) + part for part in (role, dialer, acceptor))
     return hmac.digest(secret, text, "sha256")
 
 
@@ -111,17 +113,17 @@ def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
     """Encode a frame as its length, its message authentication code and `body`."""
     code = _cached_hmac(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
-    packed: bytes = LENGTH.pack(CODE_BYTES + len(body)) + code.digest()[:CODE_BYTES] + body
+    packed: bytes = LENGTH_PREFIX.pack(MAC_BYTES + len(body)) + code.digest()[:MAC_BYTES] + body
     return packed
 
 
-def open_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
+def verify_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
     """Authenticate a frame, given without its length prefix, and return its body or raise `ConnectionRejected`."""
-    body = frame[CODE_BYTES:]
+    body = frame[MAC_BYTES:]
     code = _cached_hmac(key).copy()
     code.update(_SEQUENCE.pack(sequence) + body)
-    if not hmac.compare_digest(frame[:CODE_BYTES], code.digest()[:CODE_BYTES]):
-        raise Rejected("frame code")
+    if not hmac.compare_digest(frame[:MAC_BYTES], code.digest()[:MAC_BYTES]):
+        raise ConnectionRejected("frame code")
     return body
 
 
@@ -140,17 +142,17 @@ def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
     """Decode a frame body into its kind and its messages or payloads, or raise `ConnectionRejected`."""
     fields = _unpack_body(body)
     if fields is None or len(fields) != 2 or type(fields[1]) is not list:
-        raise Rejected("malformed frame")
+        raise ConnectionRejected("malformed frame")
     kind, items = fields
     if kind == KIND_RAFT:
         try:
             messages = [decode(item, entry_bytes_max) for item in items]
         except MessageError:
-            raise Rejected("malformed message") from None
+            raise ConnectionRejected("malformed message") from None
         return KIND_RAFT, messages
     if kind == KIND_APPLICATION and all(type(item) is bytes for item in items):
         return KIND_APPLICATION, items
-    raise Rejected("malformed frame")
+    raise ConnectionRejected("malformed frame")
 
 
 def _unpack_body(body: bytes) -> list[Any] | None:

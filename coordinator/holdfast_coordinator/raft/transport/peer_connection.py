@@ -30,23 +30,23 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 import msgpack
 
-from holdfast.protocol.wrong_port import looks_like_http, refusal
+from holdfast.protocol.wrong_port import looks_like_http, wrong_port_response
 from holdfast_coordinator.raft.core.messages import Message
-from holdfast_coordinator.raft.membership.peers import ACCEPTED, Introduction, Verdict
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, HandshakeIdentity, HandshakeVerdict
 from holdfast_coordinator.raft.transport.frames import (
     HELLO_BYTES_MAX,
     KIND_RAFT,
     KIND_VERDICT,
-    LENGTH,
     LENGTH_BYTES,
+    LENGTH_PREFIX,
     PROOF_BYTES,
     VERDICT_SEQUENCE,
-    Rejected,
+    ConnectionRejected,
+    compute_proof,
     decode_body,
     decode_verdict,
-    open_frame,
     pack_frame,
-    proof,
+    verify_frame,
 )
 from holdfast_coordinator.raft.transport.rejections import TLS_HANDSHAKE_ABORTED
 from holdfast_coordinator.raft.transport.tls import (
@@ -60,7 +60,7 @@ from holdfast_coordinator.raft.transport.tls import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from holdfast_coordinator.config.certificates import Certificates
+    from holdfast_coordinator.config.certificates import PeerCertificates
 
 HANDSHAKE_SECONDS = 2.0
 """The timeout for the handshake, which takes a real peer only milliseconds."""
@@ -104,29 +104,31 @@ class NetworkListener(Protocol):
     def on_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
         """Handle application messages from `peer`."""
 
-    def on_full(self, peer: str) -> None:
+    def on_send_buffer_full(self, peer: str) -> None:
         """Pause sending to `peer`, whose send buffer is full."""
 
-    def on_room(self, peer: str) -> None:
+    def on_send_buffer_drained(self, peer: str) -> None:
         """Resume sending to `peer`, whose send buffer has drained."""
 
 
 class PeerPolicy(Protocol):
     """The policy that decides whether an authenticated peer is a valid cluster member; must not raise."""
 
-    def introduce(self) -> Introduction:
+    def build_introduction(self) -> HandshakeIdentity:
         """Return this node's data directory id, limits digest and membership state for the handshake."""
 
-    def judge(self, peer: str, theirs: Introduction) -> Verdict:
+    def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept `peer`, given the identity in its handshake."""
 
-    def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
+    def on_peer_accepted(
+        self, peer: str, theirs: HandshakeIdentity, verdict: HandshakeVerdict
+    ) -> bool:
         """Record that this node and `peer` accepted each other, returning False to close the connection.
 
         Called before any message is exchanged.
         """
 
-    def refused_by(self, peer: str, code: str) -> None:
+    def on_refused_by_peer(self, peer: str, code: str) -> None:
         """Handle the rejection of this node by `peer` for the reason `code`."""
 
 
@@ -154,7 +156,7 @@ class ConnectionOwner(Protocol):
     """The interface through which a peer connection calls the network that owns it."""
 
     config: TransportConfig
-    certificates: Certificates | None
+    certificates: PeerCertificates | None
     gate: PeerPolicy
     receiver: NetworkListener
     stats: TransportStats
@@ -171,7 +173,7 @@ class ConnectionOwner(Protocol):
     def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
 
-    def check_hello(self, data: bytes) -> tuple[str, Introduction]:
+    def check_hello(self, data: bytes) -> tuple[str, HandshakeIdentity]:
         """Validate a hello and return its sender and introduction, or raise `ConnectionRejected`."""
 
     def record_rejection(self, reason: str, peer: str | None, address: object, detail: str) -> None:
@@ -203,7 +205,7 @@ class PeerConnection(asyncio.Protocol):
         self._hellos = (b"", b"")
         self._keys = (b"", b"")
         self._has_keys = False
-        self._peer_introduction = Introduction()
+        self._peer_introduction = HandshakeIdentity()
         self._sequences = [0, 0]
         self._timer: asyncio.TimerHandle | None = None
         self._last_sent_at = self._last_received_at = self._checked_at = 0.0
@@ -248,13 +250,13 @@ class PeerConnection(asyncio.Protocol):
         """Notify the listener that the send buffer is full."""
         self._is_full = True
         if self.ready:
-            self._network.receiver.on_full(self.peer or "")
+            self._network.receiver.on_send_buffer_full(self.peer or "")
 
     def resume_writing(self) -> None:
         """Notify the listener that the send buffer has drained."""
         self._is_full = False
         if self.ready:
-            self._network.receiver.on_room(self.peer or "")
+            self._network.receiver.on_send_buffer_drained(self.peer or "")
 
     def close(self) -> None:
         """Abort the connection, so that nothing more is sent or delivered."""
@@ -332,13 +334,13 @@ class PeerConnection(asyncio.Protocol):
         try:
             if self._tls is None:
                 is_alone = self.ready and size >= 0 and not self._buffer
-                if is_alone and LENGTH.unpack_from(data)[0] == size:
+                if is_alone and LENGTH_PREFIX.unpack_from(data)[0] == size:
                     self._on_frame(data[LENGTH_BYTES:])  # usually exactly one frame arrives
                 else:
                     self._parse_frames(data)
             else:
                 self._decrypt(self._tls, data)
-        except Rejected as rejected:
+        except ConnectionRejected as rejected:
             self.reject(rejected.args[0])
         except TlsError as error:
             self._record_rejection(error.reason, error.detail)
@@ -352,7 +354,7 @@ class PeerConnection(asyncio.Protocol):
         if tls.feed(data) and self.dialed:
             if (self.peer or "").lower() not in tls.names:
                 self.was_refused = True
-                raise Rejected(ANOTHER_NODES_CERTIFICATE)
+                raise ConnectionRejected(ANOTHER_NODES_CERTIFICATE)
             self._send_hello()
         if tls.is_open:
             for piece in tls.read():
@@ -379,7 +381,7 @@ class PeerConnection(asyncio.Protocol):
         position, end = 0, len(received)
         network = self._network
         while not self._is_inactive and end - position >= LENGTH_BYTES:
-            (length,) = LENGTH.unpack_from(received, position)
+            (length,) = LENGTH_PREFIX.unpack_from(received, position)
             begin = position + LENGTH_BYTES
             if length > HELLO_BYTES_MAX and not (
                 self.ready and length <= network.config.frame_bytes_max
@@ -387,7 +389,9 @@ class PeerConnection(asyncio.Protocol):
                 head = b"" if self._has_keys else bytes(received[position:begin])
                 if looks_like_http(head):
                     return self._reject_http_client()
-                raise Rejected(UNEXPECTED_TLS if looks_like_tls(head) else "frame too large")
+                raise ConnectionRejected(
+                    UNEXPECTED_TLS if looks_like_tls(head) else "frame too large"
+                )
             if begin + length > end:
                 break
             position = begin + length
@@ -406,7 +410,7 @@ class PeerConnection(asyncio.Protocol):
     def _on_frame(self, frame: bytes) -> None:
         """Authenticate a frame on an established connection and deliver its messages."""
         network, sequences = self._network, self._sequences
-        body = open_frame(self._keys[1], sequences[1], frame)
+        body = verify_frame(self._keys[1], sequences[1], frame)
         sequences[1] += 1
         stats = network.stats
         stats.frames_in += 1
@@ -421,14 +425,14 @@ class PeerConnection(asyncio.Protocol):
 
     def _reject_http_client(self) -> None:
         """Send a wrong-port error to an HTTP client that connected to the Raft port."""
-        self._write(refusal("the other nodes"))
+        self._write(wrong_port_response("the other nodes"))
         self._record_rejection("HTTP")
         self._half_close()
 
     def _on_setup_frame(self, frame: bytes) -> None:
         """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
         if self._has_keys:
-            body = open_frame(self._keys[1], VERDICT_SEQUENCE, frame)
+            body = verify_frame(self._keys[1], VERDICT_SEQUENCE, frame)
             self._on_verdict(decode_verdict(body))
         else:
             self._on_handshake(frame)
@@ -439,33 +443,33 @@ class PeerConnection(asyncio.Protocol):
         elif self.peer is None:
             self._respond_to_hello(frame)
         else:
-            expected = proof(self._network.config.secret, b"dialer", *self._hellos)
+            expected = compute_proof(self._network.config.secret, b"dialer", *self._hellos)
             if not hmac.compare_digest(frame, expected):
-                raise Rejected("wrong secret")
+                raise ConnectionRejected("wrong secret")
             self._derive_keys_and_check_peer()
 
     def _respond_to_hello(self, frame: bytes) -> None:
         sender, self._peer_introduction = self._network.check_hello(frame)
         if self._tls is not None and sender.lower() not in self._tls.names:
             self.peer = sender
-            raise Rejected(ANOTHER_NODES_CERTIFICATE)
+            raise ConnectionRejected(ANOTHER_NODES_CERTIFICATE)
         own = self._network.build_hello(sender)
         self.peer = sender
         self._hellos = (frame, own)
-        response = own + proof(self._network.config.secret, b"acceptor", *self._hellos)
+        response = own + compute_proof(self._network.config.secret, b"acceptor", *self._hellos)
         self._write_handshake(response)
 
     def _finish_as_dialer(self, frame: bytes) -> None:
         response, peer_proof = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
         self._hellos = (self._own_hello, response)
         # Check the proof first, so that unauthenticated data is never parsed.
-        expected = proof(self._network.config.secret, b"acceptor", *self._hellos)
+        expected = compute_proof(self._network.config.secret, b"acceptor", *self._hellos)
         if not hmac.compare_digest(peer_proof, expected):
-            raise Rejected("wrong secret")
+            raise ConnectionRejected("wrong secret")
         sender, self._peer_introduction = self._network.check_hello(response)
         if sender != self.peer:
-            raise Rejected("another node")
-        own_proof = proof(self._network.config.secret, b"dialer", *self._hellos)
+            raise ConnectionRejected("another node")
+        own_proof = compute_proof(self._network.config.secret, b"dialer", *self._hellos)
         self._write_handshake(own_proof)
         self._derive_keys_and_check_peer()
 
@@ -475,29 +479,32 @@ class PeerConnection(asyncio.Protocol):
         self._write_handshake(self._own_hello)
 
     def _write_handshake(self, data: bytes) -> None:
-        self._write(LENGTH.pack(len(data)) + data)
+        self._write(LENGTH_PREFIX.pack(len(data)) + data)
 
     def _derive_keys_and_check_peer(self) -> None:
         secret = self._network.config.secret
         out, back = (b"dialer key", b"acceptor key")
         if not self.dialed:
             out, back = back, out
-        self._keys = (proof(secret, out, *self._hellos), proof(secret, back, *self._hellos))
+        self._keys = (
+            compute_proof(secret, out, *self._hellos),
+            compute_proof(secret, back, *self._hellos),
+        )
         self._has_keys = True
-        verdict = self._network.gate.judge(self.peer or "", self._peer_introduction)
+        verdict = self._network.gate.check_peer(self.peer or "", self._peer_introduction)
         body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admission])
         self._write(pack_frame(self._keys[0], VERDICT_SEQUENCE, body))
         if verdict.code != ACCEPTED:
             self._record_rejection(verdict.code)
             self._half_close()
 
-    def _on_verdict(self, verdict: Verdict) -> None:
+    def _on_verdict(self, verdict: HandshakeVerdict) -> None:
         peer, gate = self.peer or "", self._network.gate
         if verdict.code != ACCEPTED:
             self.was_refused = True
-            gate.refused_by(peer, verdict.code)
-            raise Rejected(f"refused by peer: {verdict.code}")
-        if not gate.met(peer, self._peer_introduction, verdict):
+            gate.on_refused_by_peer(peer, verdict.code)
+            raise ConnectionRejected(f"refused by peer: {verdict.code}")
+        if not gate.on_peer_accepted(peer, self._peer_introduction, verdict):
             return self.close()
         self.ready = True
         if self._timer is not None:

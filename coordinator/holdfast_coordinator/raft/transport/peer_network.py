@@ -19,13 +19,13 @@ import msgpack
 import msgspec
 
 from holdfast_coordinator.raft.core.messages import Ack, Append, Message, encode
-from holdfast_coordinator.raft.membership.peers import Introduction, Verdict
+from holdfast_coordinator.raft.membership.peers import HandshakeIdentity, HandshakeVerdict
 from holdfast_coordinator.raft.transport.frames import (
     KIND_APPLICATION,
     KIND_RAFT,
     NONCE_BYTES,
-    Rejected,
-    hello,
+    ConnectionRejected,
+    encode_hello,
     pack_body,
     parse_hello,
 )
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Mapping, Sequence
 
-    from holdfast_coordinator.config.certificates import Certificates
+    from holdfast_coordinator.config.certificates import PeerCertificates
 
 log = logging.getLogger("holdfast_coordinator.raft.transport")
 
@@ -61,26 +61,28 @@ REFUSED_REDIAL_SECONDS = (0.5, 1.0)
 """The range of the longer reconnect delay after a rejection, which only an operator can resolve."""
 
 
-class OpenGate:
+class AcceptAllPeers:
     """The default peer policy, which accepts every peer that knows the cluster secret."""
 
-    def introduce(self) -> Introduction:
+    def build_introduction(self) -> HandshakeIdentity:
         """Return an empty identity for the handshake."""
-        return Introduction()
+        return HandshakeIdentity()
 
-    def judge(self, peer: str, theirs: Introduction) -> Verdict:
+    def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Accept the peer unconditionally."""
-        return Verdict()
+        return HandshakeVerdict()
 
-    def met(self, peer: str, theirs: Introduction, verdict: Verdict) -> bool:
+    def on_peer_accepted(
+        self, peer: str, theirs: HandshakeIdentity, verdict: HandshakeVerdict
+    ) -> bool:
         """Keep the connection open without recording the peer."""
         return True
 
-    def refused_by(self, peer: str, code: str) -> None:
+    def on_refused_by_peer(self, peer: str, code: str) -> None:
         """Ignore a peer's rejection of this node."""
 
 
-class Network:
+class PeerNetwork:
     """The manager of one node's connections to its peers."""
 
     def __init__(
@@ -91,12 +93,12 @@ class Network:
         rng: random.Random,
         new_nonce: Callable[[int], bytes],
         gate: PeerPolicy | None = None,
-        certificates: Certificates | None = None,
+        certificates: PeerCertificates | None = None,
     ) -> None:
         """Create the network, which uses TLS on every connection if `certificates` are given."""
         self.config = config
         self.certificates = certificates
-        self.gate: PeerPolicy = gate if gate is not None else OpenGate()
+        self.gate: PeerPolicy = gate if gate is not None else AcceptAllPeers()
         self._is_gated = gate is not None
         self.receiver = receiver
         self._rejections = RejectionLog(config.node)
@@ -160,14 +162,14 @@ class Network:
         """Set the address at which `peer` is dialed; the handshake still verifies its identity."""
         self._addresses[peer] = address
 
-    def meet(self, addresses: Mapping[str, tuple[str, int]]) -> None:
+    def set_members(self, addresses: Mapping[str, tuple[str, int]]) -> None:
         """Replace the set of peers and their addresses, leaving existing connections open."""
         own = self.config.node
         self._addresses = {**addresses, own: self._addresses[own]}
         if self._server is not None and not self._stopped:
             self._update_dialers()
 
-    def silence(self) -> None:
+    def close_connections(self) -> None:
         """Close all connections and refuse new ones; `stop` must still be called."""
         self._stopped = True
         for connection in [*self._connections.values(), *self._unauthenticated]:
@@ -213,9 +215,11 @@ class Network:
     def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
         nonce = self._new_nonce(NONCE_BYTES)
-        return hello(self.config.cluster, self.config.node, peer, nonce, self.gate.introduce())
+        return encode_hello(
+            self.config.cluster, self.config.node, peer, nonce, self.gate.build_introduction()
+        )
 
-    def check_hello(self, data: bytes) -> tuple[str, Introduction]:
+    def check_hello(self, data: bytes) -> tuple[str, HandshakeIdentity]:
         """Verify that a hello is addressed to this node, and return its sender and introduction.
 
         Raises:
@@ -223,10 +227,10 @@ class Network:
         """
         cluster, sender, receiver, introduction = parse_hello(data)
         if cluster != self.config.cluster:
-            raise Rejected("another cluster")
+            raise ConnectionRejected("another cluster")
         is_known_or_checked_later = self._is_gated or sender in self._addresses
         if receiver != self.config.node or sender == receiver or not is_known_or_checked_later:
-            raise Rejected("another node")
+            raise ConnectionRejected("another node")
         return sender, introduction
 
     def disconnect(self, peer: str) -> None:

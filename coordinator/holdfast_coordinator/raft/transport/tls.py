@@ -10,12 +10,12 @@ from __future__ import annotations
 import ssl
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.config.certificates import names_of, why_refused
+from holdfast_coordinator.config.certificates import describe_verification_error, subject_alt_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast_coordinator.config.certificates import Contexts
+    from holdfast_coordinator.config.certificates import PeerTlsContexts
 
 HANDSHAKE_BYTES_MAX: Final = 512 * 1024
 """The maximum number of bytes accepted before the TLS handshake completes.
@@ -69,7 +69,7 @@ class TlsPipe:
     After each call, write the result of `drain_outgoing` to the socket.
     """
 
-    def __init__(self, contexts: Contexts, *, dials: bool) -> None:
+    def __init__(self, contexts: PeerTlsContexts, *, dials: bool) -> None:
         self.is_open = False
         """Whether the TLS handshake is complete and the peer's certificate is verified.
 
@@ -83,7 +83,7 @@ class TlsPipe:
     @property
     def names(self) -> frozenset[str]:
         """The lowercase names in the peer's certificate; empty until the handshake completes."""
-        return names_of(self._tls.getpeercert()) if self.is_open else frozenset()
+        return subject_alt_names(self._tls.getpeercert()) if self.is_open else frozenset()
 
     def drain_outgoing(self) -> bytes:
         """Remove and return the encrypted bytes waiting to be sent."""
@@ -138,7 +138,7 @@ class TlsPipe:
 
 def _to_tls_error(error: ssl.SSLError) -> TlsError:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return TlsError(why_refused(error), error.verify_message)
+        return TlsError(describe_verification_error(error), error.verify_message)
     openssl_reason = error.reason or type(error).__name__
     if openssl_reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return TlsError(NO_CERTIFICATE)

@@ -16,8 +16,12 @@ from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast_coordinator.bootstrap_check import find_bootstrap_error, find_startup_deadlock
 from holdfast_coordinator.config import load
 from holdfast_coordinator.local_cluster import free_ports
-from holdfast_coordinator.raft.membership.configuration import Configuration, Member, wrap
-from holdfast_coordinator.raft.membership.peers import PeerBook
+from holdfast_coordinator.raft.membership.configuration import (
+    Configuration,
+    Member,
+    build_snapshot_payload,
+)
+from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.disk import OsDirectory
@@ -195,7 +199,7 @@ def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]
     def begin(directory: Path, *, bootstrap: bool) -> None:
         directory.mkdir(parents=True)
         name = directory.name
-        PeerBook.open(
+        PeerRegistry.open(
             OsDirectory(directory),
             node=name,
             directory="ab" * 16,
@@ -311,7 +315,7 @@ def test_a_backup_says_who_belonged_and_a_restore_goes_by_cluster_yml(
 ) -> None:
     """The members of the cluster had changed before the backup was made."""
     members = Configuration(9, (Member("n1"), Member("n7")))
-    file = write(tmp_path, wrap(members, state()))
+    file = write(tmp_path, build_snapshot_payload(members, state()))
     assert done("backup", "verify", file)["holds"] == 2
     assert done("snapshot", "inspect", file)["holds"] == 2
     restored = done("restore", file, "--config", config(), "--holds", "keep")

@@ -62,8 +62,8 @@ def test_init_never_writes_over_a_file() -> None:
 
 def test_the_defaults_of_up_and_the_written_file_are_one_cluster() -> None:
     """Who begins without a file and writes one later goes on with the same data."""
-    kept = load(first_config.kept_with_data(Path("data")), {})
-    first_config.write(Path("cluster.yml"))
+    kept = load(first_config.ensure_config_in(Path("data")), {})
+    first_config.write_default_config(Path("cluster.yml"))
     written = load(Path("cluster.yml"), {})
     assert (kept.cluster_id, kept.nodes) == (written.cluster_id, written.nodes)
     assert kept.nodes[0].data_dir == Path.cwd() / "data" / "n1"

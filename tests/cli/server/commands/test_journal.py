@@ -11,7 +11,11 @@ from click.testing import CliRunner, Result
 from holdfast.cli.app import command
 from holdfast.table import Entry, encode_entry
 from holdfast.table.operations import Acquire, Origin
-from holdfast_coordinator.raft.core.messages import ENTRY_NO_OP, ENTRY_OWN, admission_command
+from holdfast_coordinator.raft.core.messages import (
+    ENTRY_APPLICATION,
+    ENTRY_NO_OP,
+    encode_admission_entry,
+)
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 
@@ -28,8 +32,8 @@ def data(tmp_path: Path) -> Path:
     batch = encode_entry(Entry(2, 17, ((Origin("n2", 1, 9), acquire),)))
     journal.add(ENTRY_NO_OP, 1, 0)
     journal.add(ENTRY_NO_OP, 2, 2)
-    journal.add(ENTRY_OWN + batch, 3, 2)
-    journal.add(admission_command("n3", "ab" * 16), 4, 2)
+    journal.add(ENTRY_APPLICATION + batch, 3, 2)
+    journal.add(encode_admission_entry("n3", "ab" * 16), 4, 2)
     journal.sync()
     journal._destroy()
     directory.close()
@@ -65,7 +69,7 @@ def test_a_torn_tail_is_told_and_left_alone(data: Path) -> None:
     """A start would drop it; looking does not."""
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
-    journal.add(ENTRY_OWN + b"never synced whole", 5, 2)
+    journal.add(ENTRY_APPLICATION + b"never synced whole", 5, 2)
     journal._write_group()
     offset = journal._offset
     directory.close()

@@ -17,8 +17,8 @@ from holdfast_coordinator import descriptors
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.http.server import app, connections
-from holdfast_coordinator.http.server.connections import ConnectionLimiter, peer_of
-from holdfast_coordinator.server_certificates import ServerCertificate, ServerFiles
+from holdfast_coordinator.http.server.connections import ConnectionLimiter, normalize_peer_address
+from holdfast_coordinator.server_certificates import HttpsCertificateFiles, ServerCertificate
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -65,8 +65,8 @@ def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Set when a connection has left its place."""
     event, leave = asyncio.Event(), ConnectionLimiter.release_slot
 
-    def tell(doors: ConnectionLimiter, peer: str) -> None:
-        leave(doors, peer)
+    def tell(connection_limiter: ConnectionLimiter, peer: str) -> None:
+        leave(connection_limiter, peer)
         event.set()
 
     monkeypatch.setattr(ConnectionLimiter, "release_slot", tell)
@@ -336,7 +336,7 @@ async def test_the_rest_of_an_answer_does_not_keep_a_closed_connection(
 async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, ssl.SSLContext]]:
     ca = trustme.CA()
     leaf = ca.issue_cert(HERE)
-    files = ServerFiles(tmp_path / "c.pem", tmp_path / "c.key")
+    files = HttpsCertificateFiles(tmp_path / "c.pem", tmp_path / "c.key")
     leaf.cert_chain_pems[0].write_to_path(files.certificate)
     leaf.private_key_pem.write_to_path(files.key)
     limits = HttpLimits(connections_max=6, connections_per_peer_max=3)
@@ -384,7 +384,7 @@ async def test_a_connection_of_tls_leaves_its_place(
         async with asyncio.timeout(10):
             await left.wait()
         left.clear()
-        assert server.doors.count == 0
+        assert server.connection_limiter.count == 0
 
 
 async def test_plain_http_is_told_to_use_https(
@@ -427,39 +427,47 @@ def test_the_doors_count_right() -> None:
     """Whatever comes and goes, in whatever order: never more than the bounds, and nothing is remembered of who has left."""
     chance = random.Random(1)  # noqa: S311
     refused: list[str] = []
-    doors = ConnectionLimiter(20, 8, refused.append)
+    connection_limiter = ConnectionLimiter(20, 8, refused.append)
     inside: list[str] = []
     for _ in range(5_000):
         if inside and chance.random() < 0.45:
             peer = inside.pop(chance.randrange(len(inside)))
-            doors.release_slot(peer)
+            connection_limiter.release_slot(peer)
         else:
             peer = f"peer {chance.randrange(5)}"
             may = len(inside) < 20 and inside.count(peer) < 8
-            assert doors.try_reserve_slot(peer) == may
+            assert connection_limiter.try_reserve_slot(peer) == may
             if may:
                 inside.append(peer)
-        assert doors.count == len(inside)
+        assert connection_limiter.count == len(inside)
     assert set(refused) == {"connections_max", "connections_per_peer_max"}
     for peer in inside:
-        doors.release_slot(peer)
-    assert (doors.count, doors._by_peer) == (0, {})
+        connection_limiter.release_slot(peer)
+    assert (connection_limiter.count, connection_limiter._by_peer) == (0, {})
 
 
 def test_a_network_of_ipv6_is_one_peer() -> None:
     """Whoever has one address of it has them all."""
-    assert peer_of(("2001:db8:1:2::1", 1, 0, 0)) == peer_of(("2001:db8:1:2:ffff::9", 2, 0, 0))
-    assert peer_of(("2001:db8:1:2::1", 1, 0, 0)) != peer_of(("2001:db8:1:3::1", 1, 0, 0))
-    assert peer_of(("::ffff:10.0.0.1", 1, 0, 0)) == peer_of(("10.0.0.1", 7)) == "10.0.0.1"
-    assert peer_of(("fe80::1%eth0", 1, 0, 2)) == "fe80::/64"
-    assert peer_of(None) == peer_of("") == ""
+    assert normalize_peer_address(("2001:db8:1:2::1", 1, 0, 0)) == normalize_peer_address(
+        ("2001:db8:1:2:ffff::9", 2, 0, 0)
+    )
+    assert normalize_peer_address(("2001:db8:1:2::1", 1, 0, 0)) != normalize_peer_address(
+        ("2001:db8:1:3::1", 1, 0, 0)
+    )
+    assert (
+        normalize_peer_address(("::ffff:10.0.0.1", 1, 0, 0))
+        == normalize_peer_address(("10.0.0.1", 7))
+        == "10.0.0.1"
+    )
+    assert normalize_peer_address(("fe80::1%eth0", 1, 0, 2)) == "fe80::/64"
+    assert normalize_peer_address(None) == normalize_peer_address("") == ""
 
 
 def test_callers_do_not_take_the_descriptors_of_the_node() -> None:
     """With few of them there are fewer connections, and one address gets half of those."""
     limits = HttpLimits()
-    assert descriptors.within(limits, 100_000) == limits
-    few = descriptors.within(limits, 1_024)
+    assert descriptors.cap_connection_limits(limits, 100_000) == limits
+    few = descriptors.cap_connection_limits(limits, 1_024)
     assert (few.connections_max, few.connections_per_peer_max) == (768, 384)
-    assert descriptors.within(limits, 1).connections_max == 1
+    assert descriptors.cap_connection_limits(limits, 1).connections_max == 1
     assert descriptors.raise_limit() > 0

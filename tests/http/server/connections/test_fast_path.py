@@ -15,7 +15,7 @@ from aiohttp import web
 from holdfast.protocol import calls
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.http.server import connections
-from holdfast_coordinator.node.types import overloaded
+from holdfast_coordinator.node.types import overload_refusal
 
 from ...access import (  # noqa: TID252 - tests are no package that is on the path
     access_of,
@@ -76,7 +76,7 @@ async def wire(caller) -> AsyncIterator[Wire]:
 
 
 async def test_the_early_refusal_is_that_of_the_node(wire, node):
-    node.answers = [overloaded(1_234)]
+    node.answers = [overload_refusal(1_234)]
     status, headers, body = await wire.post(ACQUIRE, BODY)
     asked = len(node.submitted)
     node.is_full = True
@@ -147,7 +147,7 @@ async def test_an_acquire_in_pieces_is_answered_too(caller, wire, node):
 
 async def test_a_caller_that_ends_the_connection_is_told_that_it_ends(wire, node):
     node.is_full = True
-    node.answers = [overloaded(7)]
+    node.answers = [overload_refusal(7)]
     status, headers, _ = await wire.post(ACQUIRE, BODY, "Connection: close")
     assert (status, headers["Connection"]) == (503, "close")
 
@@ -299,7 +299,7 @@ async def test_a_caller_that_goes_away_is_given_up(serve, node):
     writer.close()
     assert await pensive.abandoned.get() is submission
     assert submission.is_answered
-    assert submission.taken is None
+    assert submission.delivered_outcome is None
     counted = caller.server.metrics.render("")[0].decode()
     assert 'holdfast_acquire_wait_seconds_count{outcome="cancelled"} 1.0' in counted
 
@@ -322,7 +322,7 @@ async def test_a_grant_that_meets_a_closing_connection_is_given_back(serve, node
     made[0].abort()
     pensive.decide(submission)
     assert await pensive.abandoned.get() is submission
-    assert isinstance(submission.taken, Granted)
+    assert isinstance(submission.delivered_outcome, Granted)
     writer.close()
 
 
@@ -364,7 +364,7 @@ async def test_without_early_refusals_the_node_refuses(serve, node, monkeypatch)
     caller = await serve(node)
     wire = await opened(caller.port)
     node.is_full = True
-    node.answers = [overloaded(7), overloaded(8)]
+    node.answers = [overload_refusal(7), overload_refusal(8)]
     refused = [(await wire.post(ACQUIRE, BODY))[2]["retry_after_ms"] for _ in range(2)]
     assert refused == [7, 8]
     assert (await wire.post(ACQUIRE, BODY))[0] == 200

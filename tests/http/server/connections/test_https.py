@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives.serialization import (
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.server_certificates import (
+    HttpsCertificateFiles,
     ServerCertificate,
-    ServerFiles,
-    load,
-    warnings,
+    find_certificate_warnings,
+    load_server_context,
 )
 
 from ...access import (  # noqa: TID252 - tests are no package that is on the path
@@ -48,7 +48,7 @@ WORKER = "worker.example"
 SPIFFE = "spiffe://Example/Worker"
 
 
-def issue(ca: trustme.CA, files: ServerFiles, *names: str, **dates: datetime) -> None:
+def issue(ca: trustme.CA, files: HttpsCertificateFiles, *names: str, **dates: datetime) -> None:
     leaf = ca.issue_cert(*names, **dates)
     leaf.cert_chain_pems[0].write_to_path(files.certificate)
     leaf.private_key_pem.write_to_path(files.key)
@@ -67,9 +67,11 @@ def callers_ca() -> trustme.CA:
 
 
 @pytest.fixture
-def files(tmp_path: Path, ca: trustme.CA, callers_ca: trustme.CA) -> ServerFiles:
+def files(tmp_path: Path, ca: trustme.CA, callers_ca: trustme.CA) -> HttpsCertificateFiles:
     callers_ca.cert_pem.write_to_path(tmp_path / "callers.pem")
-    found = ServerFiles(tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "callers.pem")
+    found = HttpsCertificateFiles(
+        tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "callers.pem"
+    )
     issue(ca, found, "127.0.0.1", "localhost")
     return found
 
@@ -78,7 +80,7 @@ def files(tmp_path: Path, ca: trustme.CA, callers_ca: trustme.CA) -> ServerFiles
 async def secure(node: Any) -> AsyncIterator[Callable[..., Any]]:
     servers: list[HttpServer] = []
 
-    async def start(files: ServerFiles, **options: Any) -> str:
+    async def start(files: HttpsCertificateFiles, **options: Any) -> str:
         certificate = ServerCertificate(files, "n1")
         server = await start_http(node, "127.0.0.1", 0, certificate=certificate, **options)
         servers.append(server)
@@ -108,7 +110,7 @@ async def get(url: str, context: ssl.SSLContext, **more: Any) -> int:
 
 
 async def test_a_caller_verifies_the_node_by_its_host_name(
-    secure: Callable[..., Any], ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """A certificate of another CA, or for another name, is refused by the caller. Without TLS nothing is served."""
     url = await secure(files)
@@ -124,7 +126,7 @@ async def test_a_caller_verifies_the_node_by_its_host_name(
 
 
 async def test_new_files_are_shown_without_a_restart_and_bad_ones_are_not(
-    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """To new connections; what is open goes on. A file that is half there leaves the former certificate in its place."""
     url = await secure(files)
@@ -141,7 +143,7 @@ async def test_new_files_are_shown_without_a_restart_and_bad_ones_are_not(
 
 
 async def test_a_new_ca_of_callers_counts_without_a_restart(
-    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """The former one does not count any more."""
     access = access_of(identity("worker", certificate_names=[WORKER], bearer_sha256=[]))
@@ -157,7 +159,7 @@ async def test_a_new_ca_of_callers_counts_without_a_restart(
 
 
 async def test_a_certificate_is_an_identity(
-    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """By a DNS name or a URI in it. One that is nobody's, or of two, is a 401; one by another CA is not even heard; a bearer token
     goes before it."""
@@ -208,10 +210,12 @@ def _with_uri(ca: trustme.CA, uri: str) -> trustme.LeafCert:
 
 
 async def test_who_has_no_certificate_is_not_heard_if_one_is_required(
-    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """Not even for /healthz."""
-    required = ServerFiles(files.certificate, files.key, files.ca, demands=True)
+    required = HttpsCertificateFiles(
+        files.certificate, files.key, files.ca, requires_client_certificate=True
+    )
     url = f"{await secure(required)}/healthz"
     assert await get(url, trusting(ca, callers_ca.issue_cert("any.example"))) == 200
     with pytest.raises(aiohttp.ClientError):
@@ -219,7 +223,7 @@ async def test_who_has_no_certificate_is_not_heard_if_one_is_required(
 
 
 async def test_nothing_older_than_tls_1_3_is_spoken(
-    secure: Callable[..., Any], ca: trustme.CA, files: ServerFiles
+    secure: Callable[..., Any], ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     url = await secure(files)
     context = trusting(ca)
@@ -228,7 +232,9 @@ async def test_nothing_older_than_tls_1_3_is_spoken(
         await get(f"{url}/healthz", context)
 
 
-async def test_closing_ends_handshakes_that_are_under_way(node: Any, files: ServerFiles) -> None:
+async def test_closing_ends_handshakes_that_are_under_way(
+    node: Any, files: HttpsCertificateFiles
+) -> None:
     """Whoever never says a word of TLS does not hold up the node."""
     server = await start_http(node, "127.0.0.1", 0, certificate=ServerCertificate(files, "n1"))
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -256,21 +262,23 @@ async def test_closing_ends_handshakes_that_are_under_way(node: Any, files: Serv
     ],
 )
 def test_what_every_caller_would_refuse_is_refused_at_the_start(
-    ca: trustme.CA, files: ServerFiles, breaks: Any, field: str, words: str
+    ca: trustme.CA, files: HttpsCertificateFiles, breaks: Any, field: str, words: str
 ) -> None:
     breaks(ca, files)
     with pytest.raises(CertificateError, match=words) as refused:
-        load(files)
+        load_server_context(files)
     assert refused.value.field == field
 
 
-def test_a_certificate_for_another_host_is_a_warning(ca: trustme.CA, files: ServerFiles) -> None:
+def test_a_certificate_for_another_host_is_a_warning(
+    ca: trustme.CA, files: HttpsCertificateFiles
+) -> None:
     """A load balancer's name may be the one that callers use. A key that everybody can read is one too."""
-    assert warnings(files, "127.0.0.1") == []
-    assert warnings(files, "LocalHost".lower()) == []
-    (warning,) = warnings(files, "n1.example")
+    assert find_certificate_warnings(files, "127.0.0.1") == []
+    assert find_certificate_warnings(files, "LocalHost".lower()) == []
+    (warning,) = find_certificate_warnings(files, "n1.example")
     assert "does not name n1.example (certificate names: 127.0.0.1, localhost)" in warning
     issue(ca, files, "*.example")
     files.key.chmod(0o644)
-    (warning,) = warnings(files, "n1.example")
+    (warning,) = find_certificate_warnings(files, "n1.example")
     assert "chmod 600" in warning

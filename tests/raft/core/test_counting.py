@@ -11,7 +11,7 @@ from holdfast_coordinator.raft.membership.configuration import Configuration, Me
 from holdfast_coordinator.raft.membership.peers import (
     DIRECTORY_MISMATCH,
     MEMBER,
-    Introduction,
+    HandshakeIdentity,
     RegisteredDirectory,
 )
 
@@ -29,8 +29,8 @@ def test_the_members_say_which_disks_belong() -> None:
     cluster.kernel("n1")._admission.record_member_directories(Configuration(9, members))
     assert book.known["n2"] == RegisteredDirectory(directory_id(2), 0)
     assert book.known["n3"] == RegisteredDirectory(directory_id(33), 7)
-    old = Introduction(bytes.fromhex(directory_id(3)), state=MEMBER)
-    assert book.judge("n3", old).code == DIRECTORY_MISMATCH
+    old = HandshakeIdentity(bytes.fromhex(directory_id(3)), state=MEMBER)
+    assert book.check_peer("n3", old).code == DIRECTORY_MISMATCH
 
 
 def test_who_gets_a_vote_may_use_it_also_if_its_disk_was_replaced_meanwhile() -> None:
@@ -71,6 +71,6 @@ def test_a_snapshot_is_on_its_way_until_the_peer_has_all_of_it() -> None:
     replication.offer_snapshot(peer)
     term, stamp = life.kernel.term, life.kernel._replica.stamp
     replication.on_ack(peer, Ack(term, last, True, False, stamp))
-    assert peer in replication._snapshots.to
+    assert peer in replication._snapshots.transfers
     replication.on_ack(peer, Ack(term, last + 1, True, False, stamp))
-    assert peer not in replication._snapshots.to
+    assert peer not in replication._snapshots.transfers

@@ -16,15 +16,15 @@ from holdfast_coordinator.raft.membership.configuration import (
     SNAPSHOT_MAGIC,
     Configuration,
     ConfigurationDecodeError,
-    Electorate,
     Member,
+    VoterSet,
+    build_snapshot_payload,
     decode_configuration,
     encode_members,
     initial_configuration,
     is_majority,
     resolve_member_addresses,
-    unwrap,
-    wrap,
+    split_snapshot_payload,
 )
 
 TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" * 16), Member("n2"))
@@ -32,10 +32,14 @@ TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" *
 
 def test_a_snapshot_says_who_belongs_only_if_that_ever_changed() -> None:
     """Snapshots of a cluster that never changed have the bytes that they always had."""
-    assert wrap(None, b"state") == wrap(initial_configuration(["n1"]), b"state") == b"state"
-    assert unwrap(b"state") == (None, b"state")
+    assert (
+        build_snapshot_payload(None, b"state")
+        == build_snapshot_payload(initial_configuration(["n1"]), b"state")
+        == b"state"
+    )
+    assert split_snapshot_payload(b"state") == (None, b"state")
     changed = Configuration(17, TWO, epoch=2)
-    assert unwrap(wrap(changed, b"state")) == (changed, b"state")
+    assert split_snapshot_payload(build_snapshot_payload(changed, b"state")) == (changed, b"state")
 
 
 def test_a_name_may_be_one_letter() -> None:
@@ -120,9 +124,9 @@ def test_half_of_the_voters_are_no_majority() -> None:
     assert not is_majority(["n1", "n2", "n2", "n9"], four)
     assert is_majority(["n1", "n2", "n3"], four)
     assert not is_majority([], frozenset())
-    assert not Electorate("n1", four).has_quorum_with(["n2"])
-    assert Electorate("n1", four).has_quorum_with(["n2", "n4"])
-    assert not Electorate("n9", four).has_quorum_with(["n2", "n4"])
+    assert not VoterSet("n1", four).has_quorum_with(["n2"])
+    assert VoterSet("n1", four).has_quorum_with(["n2", "n4"])
+    assert not VoterSet("n9", four).has_quorum_with(["n2", "n4"])
 
 
 def test_a_later_cluster_yml_knows_better_where_nodes_are() -> None:
@@ -138,8 +142,8 @@ def test_a_later_cluster_yml_knows_better_where_nodes_are() -> None:
 
 def test_a_configuration_that_is_cut_off_is_refused() -> None:
     """Wherever that is in front of the state."""
-    whole = wrap(Configuration(17, TWO), b"")
-    assert unwrap(whole) == (Configuration(17, TWO), b"")
+    whole = build_snapshot_payload(Configuration(17, TWO), b"")
+    assert split_snapshot_payload(whole) == (Configuration(17, TWO), b"")
     for length in range(len(SNAPSHOT_MAGIC), len(whole)):
         with pytest.raises(ConfigurationDecodeError):
-            unwrap(whole[:length])
+            split_snapshot_payload(whole[:length])

@@ -12,7 +12,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import encode_members_entry
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.membership.peers import PEERS_NAME, Verdict
+from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, HandshakeVerdict
 from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
 
@@ -153,7 +153,7 @@ def test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed() -> 
     removed, *rest = [name for name in cluster.names if name != leader]
     kernel = cluster.kernel(leader)
     for name in rest:
-        cluster.hold(leader, name)
+        cluster.pause_link(leader, name)
     kernel.change_members(adds=False, member=place_of(removed))
     cluster.run_for(0.05)
     assert removed not in cluster.voters(leader)
@@ -213,7 +213,7 @@ def test_a_log_that_is_cut_behind_a_change_keeps_it() -> None:
         membership.on_entry_appended(
             index, encode_members_entry([*kernel.configuration.members, place_of(name)], 0)
         )
-    membership.cut(7)
+    membership.on_log_truncated(7)
     assert kernel.configuration.index == 7
     assert kernel.configuration.names == {*NAMES, "n4"}
 
@@ -224,7 +224,7 @@ def test_a_second_change_waits_for_the_first() -> None:
     kernel = cluster.kernel(leader)
     others = [name for name in cluster.names if name != leader]
     for name in others:
-        cluster.hold(leader, name)
+        cluster.pause_link(leader, name)
     kernel.change_members(adds=False, member=place_of(others[0]))
     with pytest.raises(AdminRefused, match="another membership change is in progress"):
         kernel.change_members(adds=False, member=place_of(others[1]))
@@ -304,7 +304,11 @@ def test_cluster_yml_says_who_founds_a_cluster_and_not_who_votes_later() -> None
     book = place.open_book("n1", bootstrap=True)
     assert book.founders == set(NAMES)
     for number, name in ((2, "n2"), (3, "n3")):
-        book.met(name, Place(number).open_book(name, bootstrap=True).introduce(), Verdict())
+        book.on_peer_accepted(
+            name,
+            Place(number).open_book(name, bootstrap=True).build_introduction(),
+            HandshakeVerdict(),
+        )
     assert not book.founding
     assert place.open_book("n1", bootstrap=True, members=("n1", "n2")).founders == set(NAMES)
 
@@ -314,14 +318,18 @@ def test_another_cluster_yml_at_the_upgrade_makes_no_other_majority() -> None:
     place = Place(1)
     book = place.open_book("n1", bootstrap=True)
     for number, name in ((2, "n2"), (3, "n3")):
-        book.met(name, Place(number).open_book(name, bootstrap=True).introduce(), Verdict())
+        book.on_peer_accepted(
+            name,
+            Place(number).open_book(name, bootstrap=True).build_introduction(),
+            HandshakeVerdict(),
+        )
     fields = book._stored_fields()
     del fields["founders"]
     book._stored_fields = lambda: fields  # type: ignore[method-assign]
     book._save()
-    before = place.disk.contents(WHERE, PEERS_NAME)
+    before = place.disk.contents(WHERE, PEERS_FILE_NAME)
     for members in ((*NAMES, "n4", "n5"), NAMES, ("n1", "n2")):
-        place.disk.damage(WHERE, PEERS_NAME, before)
+        place.disk.damage(WHERE, PEERS_FILE_NAME, before)
         again = place.open_book("n1", bootstrap=True, members=members)
         assert again.founders == set(NAMES)
         assert again.may_vote(1)

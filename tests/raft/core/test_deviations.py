@@ -21,7 +21,7 @@ from stock_pysyncobj import StockNode
 
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import (
-    ENTRY_OWN,
+    ENTRY_APPLICATION,
     Ack,
     Append,
     MessageError,
@@ -270,7 +270,9 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         follower.receive("n3", VoteRequest(1, 1, 0))
         follower.receive("n2", append(1, 3))
         follower.receive("n2", append(3, 5, stamp=2))
-        follower.release(lambda _peer, messages: events.extend(type(m).__name__ for m in messages))
+        follower.sync_and_send(
+            lambda _peer, messages: events.extend(type(m).__name__ for m in messages)
+        )
         assert events == ["sync", "Vote", "Ack", "Ack"]
 
     def test_entries_may_leave_before_the_leaders_own_sync(self, clock: VirtualClock) -> None:
@@ -282,7 +284,9 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         events.clear()
         host.queue.append(b"x")
         leader.tick()
-        leader.release(lambda _peer, messages: events.extend(type(m).__name__ for m in messages))
+        leader.sync_and_send(
+            lambda _peer, messages: events.extend(type(m).__name__ for m in messages)
+        )
         assert events == ["Append", "Append", "sync"]
 
     def test_after_a_failed_sync_nothing_leaves(self, clock: VirtualClock) -> None:
@@ -296,7 +300,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         follower.receive("n2", append(1, 3))
         said: list[Any] = []
         with pytest.raises(EngineFailure, match="no space left"):
-            follower.release(lambda _peer, messages: said.extend(messages))
+            follower.sync_and_send(lambda _peer, messages: said.extend(messages))
         assert said == []
 
     def test_a_candidate_votes_for_itself_on_disk(self, clock: VirtualClock) -> None:
@@ -583,7 +587,7 @@ class TestD34PickleInTheLog:
         leader.tick()
         sent = [m for p, m in say(leader) if p == "n2" and isinstance(m, Append)]
         commands = [command for m in sent for _, command in m.entries]
-        assert commands == [ENTRY_OWN + bytes(1000)] * 5
+        assert commands == [ENTRY_APPLICATION + bytes(1000)] * 5
         assert leader.stats.dropped == {}
 
 
@@ -861,7 +865,7 @@ class TestNeedlessRounds:
         follower.tick()
         assert host.applied == []
         applied_when_said: list[int] = []
-        follower.release(lambda _peer, _messages: applied_when_said.append(len(host.applied)))
+        follower.sync_and_send(lambda _peer, _messages: applied_when_said.append(len(host.applied)))
         assert applied_when_said == [0]
         assert [index for index, _, _ in host.applied] == [2, 3]
 

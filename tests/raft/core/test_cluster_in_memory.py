@@ -168,7 +168,7 @@ class TestD20OldAnswersAreNoNews:
         others = [n for n in three.names if n != leader]
         three.cluster.run_for(0.3)
         for other in others:
-            three.cluster.hold(other, leader)
+            three.cluster.pause_link(other, leader)
         three.cluster.run_for(0.15)
         three.clock.now += 5  # nobody ran; the answers are on their way
         node = three.kernel(leader)
@@ -259,18 +259,18 @@ def _open_a_gap(cluster: Cluster, leader: str, put: Callable[[int], None]) -> st
     follower, third = (n for n in cluster.names if n != leader)
     cluster.cut(leader, third)
     cluster.cut(follower, third)
-    cluster.hold(leader, follower)
+    cluster.pause_link(leader, follower)
     for item in range(20):
         put(item)
     cluster.cut(leader, follower)
-    cluster.let_go(leader, follower)
+    cluster.resume_link(leader, follower)
     cluster.heal(leader, follower)
     for item in range(20, 23):
         put(item)
         cluster.run_for(0.0005)
     while not any(cluster.messages_in_flight(follower, leader)):
         cluster.run_for(0.0001)
-    cluster.hold(leader, follower)
+    cluster.pause_link(leader, follower)
     for item in range(23, 26):
         cluster.run_for(0.0005)
         put(item)  # after each of these requests
@@ -291,11 +291,11 @@ def _disturb(cluster: Cluster, chance: random.Random, journals: dict[str, Memory
     if dice < 0.06:
         cluster.cut(one, other)
     elif dice < 0.10:
-        cluster.hold(one, other)
+        cluster.pause_link(one, other)
     elif dice < 0.20:
         cluster.heal_all()
         for pair in ((one, other), (other, one)):
-            cluster.let_go(*pair)
+            cluster.resume_link(*pair)
     elif dice < 0.23 and len(cluster.nodes) == len(cluster.names):
         cluster.crash(one)
         journals[one] = journals[one].crash()

@@ -60,7 +60,7 @@ def test_d20_stock_takes_old_answers_for_news() -> None:
     leader = three.elect()
     others = [name for name in NAMES if name != leader]
     for other in others:
-        three.cluster.hold(other, leader)
+        three.cluster.pause_link(other, leader)
     three.cluster.run_for(0.1)
     three.clock.now += 5
     node = three.node(leader)

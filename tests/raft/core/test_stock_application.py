@@ -106,14 +106,14 @@ class TestD21CallbacksThatAreNeverCalled:
         follower = next(name for name in three.cluster.names if name != leader)
         outcomes: list[Any] = []
         three.node(follower).put("lost", lambda _result, error: outcomes.append(error))
-        three.cluster.hold(follower, leader)
+        three.cluster.pause_link(follower, leader)
         three.cluster.round(follower)
         assert any(
             message["type"] == "apply_command"
             for message in three.cluster.messages_in_flight(follower, leader)
         )
         three.cluster.cut(leader, follower)
-        three.cluster.let_go(follower, leader)
+        three.cluster.resume_link(follower, leader)
         three.cluster.heal(leader, follower)
         three.cluster.run_for(60)
         assert three.leaders() == [leader]

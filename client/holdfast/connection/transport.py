@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @value
-class Answer:
+class Response:
     """The response of a node or store to one request.
 
     Attributes:
@@ -58,11 +58,11 @@ class NotSent(Exception):
         self.remedy: str = remedy
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """No usable response arrived, so the request may or may not have taken effect."""
 
 
-class ResponseTimeout(NoAnswer):
+class ResponseTimeout(NoResponse):
     """An attempt timed out without a response, which is normal for an acquire that waits in a queue."""
 
 
@@ -71,13 +71,13 @@ class FailedAttempt:
     """An attempt that got no response: its endpoint and its error."""
 
     endpoint: str
-    error: NotSent | NoAnswer
+    error: NotSent | NoResponse
 
 
 class Transport(Protocol):
     """The interface for sending one typed request to one endpoint."""
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send a request once and return its response within `seconds`, or raise `NotSent` or `NoResponse`."""
 
     async def aclose(self) -> None:
@@ -85,13 +85,15 @@ class Transport(Protocol):
 
 
 @runtime_checkable
-class Telling(Protocol):
+class PushTransport(Protocol):
     """A transport on which the cluster pushes session expiries and forced releases.
 
     Without pushes, a client learns of a lost lock at its next renewal.
     """
 
-    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
         """Register a callback for pushed notifications about a session.
 
         The callback gets None when the session ends, and tokens when an operator force-releases holds. An empty tuple means
@@ -99,15 +101,15 @@ class Telling(Protocol):
         be duplicated or lost.
         """
 
-    def tell_no_more(self, session: str) -> None:
+    def unsubscribe_session(self, session: str) -> None:
         """Remove the push callback of a session."""
 
 
 @runtime_checkable
-class Steering(Protocol):
+class LeaderAwareTransport(Protocol):
     """A transport that learns the leader's address and can redirect the client there."""
 
-    def steer(self, endpoints: Endpoints) -> None:
+    def track_leader(self, endpoints: Endpoints) -> None:
         """Let the transport switch the current endpoint of `endpoints` to the leader."""
 
 
@@ -166,7 +168,7 @@ class LazyTransport:
         self._inner: Transport | None = None
         self._endpoints: Endpoints | None = None
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Answer:
+    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one request through the real transport, creating it if necessary."""
         return await self._transport().attempt(endpoint, request, seconds=seconds)
 
@@ -186,7 +188,7 @@ class LazyTransport:
             raise NotSent("this store keeps no events; use a cluster or memory://")
         return inner
 
-    def steer(self, endpoints: Endpoints) -> None:
+    def track_leader(self, endpoints: Endpoints) -> None:
         """Store the endpoint list to pass to the real transport when it is created."""
         self._endpoints = endpoints
 
@@ -194,21 +196,23 @@ class LazyTransport:
         if self._inner is None:
             self._inner = self._factory()
             inner: object = self._inner
-            if self._endpoints is not None and isinstance(inner, Steering):
-                inner.steer(self._endpoints)
+            if self._endpoints is not None and isinstance(inner, LeaderAwareTransport):
+                inner.track_leader(self._endpoints)
         return self._inner
 
-    def tell(self, session: str, callback: Callable[[tuple[int, ...] | None], None]) -> None:
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
         """Register a session's push callback, if the real transport supports pushes."""
         inner: object = self._inner
-        if isinstance(inner, Telling):
-            inner.tell(session, callback)
+        if isinstance(inner, PushTransport):
+            inner.subscribe_session(session, callback)
 
-    def tell_no_more(self, session: str) -> None:
+    def unsubscribe_session(self, session: str) -> None:
         """Remove a session's push callback from the real transport."""
         inner: object = self._inner
-        if isinstance(inner, Telling):
-            inner.tell_no_more(session)
+        if isinstance(inner, PushTransport):
+            inner.unsubscribe_session(session)
 
     async def aclose(self) -> None:
         """Close the real transport if it was created."""

@@ -20,22 +20,22 @@ from holdfast_coordinator.raft.core.messages import (
     TermNotice,
     Vote,
     VoteRequest,
-    admission_command,
+    encode_admission_entry,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
     DIRECTORY_MISMATCH,
     FOUNDER,
+    LIMITS_MISMATCH,
     MEMBER,
     NEW_DIRECTORY,
     NEWCOMER,
-    OTHER_LIMITS,
-    PEERS_NAME,
-    Introduction,
-    PeerBook,
-    Verdict,
-    is_founded,
+    PEERS_FILE_NAME,
+    HandshakeIdentity,
+    HandshakeVerdict,
+    PeerRegistry,
+    is_bootstrapped,
 )
 from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
@@ -156,11 +156,13 @@ class TestD37ALostDiskVotes:
         cluster.heal_all()
         cluster.kernel(leader).propose_admission(follower, cluster.places[follower].id)
         cluster.round(leader)
-        old = Introduction(bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER)
-        assert cluster.books[leader].judge(follower, old).code == DIRECTORY_MISMATCH
+        old = HandshakeIdentity(
+            bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER
+        )
+        assert cluster.books[leader].check_peer(follower, old).code == DIRECTORY_MISMATCH
         cluster.run_for(0.5)
         for name in (leader, third):
-            assert cluster.books[name].judge(follower, old).code == DIRECTORY_MISMATCH
+            assert cluster.books[name].check_peer(follower, old).code == DIRECTORY_MISMATCH
 
     def test_founders_elect_nobody_before_all_have_met(self) -> None:
         """Two of three would be a majority; but they could not tell the third from its replacement."""
@@ -201,13 +203,13 @@ class TestWhatAnAdmittedNodeMayDo:
     """Node n1 was admitted by entry 3; it has only begun to catch up."""
 
     @pytest.fixture
-    def newcomer(self) -> tuple[Kernel, PeerBook]:
+    def newcomer(self) -> tuple[Kernel, PeerRegistry]:
         place, clock = Place(9), VirtualClock()
         book = place.open_book("n1", bootstrap=False)
         for peer in ("n2", "n3"):
-            theirs = Introduction(bytes.fromhex(directory_id(int(peer[1]))), state=MEMBER)
-            assert book.judge(peer, theirs).code == ACCEPTED
-            book.met(peer, theirs, through_verdict(3))
+            theirs = HandshakeIdentity(bytes.fromhex(directory_id(int(peer[1]))), state=MEMBER)
+            assert book.check_peer(peer, theirs).code == ACCEPTED
+            book.on_peer_accepted(peer, theirs, through_verdict(3))
         made = Kernel(
             KernelConfig(node="n1", peers=("n2", "n3")),
             place.journal,
@@ -222,7 +224,7 @@ class TestWhatAnAdmittedNodeMayDo:
         return made, book
 
     def test_it_neither_votes_nor_pre_votes_nor_stands(
-        self, newcomer: tuple[Kernel, PeerBook]
+        self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """However long it hears nothing, and whoever asks; but it learns the term."""
         node, _ = newcomer
@@ -236,11 +238,11 @@ class TestWhatAnAdmittedNodeMayDo:
         assert node.stats.elections == 0
 
     def test_it_votes_in_the_term_after_the_one_in_which_it_has_its_admission_committed(
-        self, newcomer: tuple[Kernel, PeerBook]
+        self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """Not in that term itself: an earlier life of it may have voted there."""
         node, book = newcomer
-        entries = ((4, b"\x10E"), (4, admission_command("n1", directory_id(9))))
+        entries = ((4, b"\x10E"), (4, encode_admission_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
         node.tick()
         assert say(node) == [("n2", Ack(4, 4, True, False, 1))]
@@ -252,20 +254,20 @@ class TestWhatAnAdmittedNodeMayDo:
         node.receive("n3", VoteRequest(5, 3, 4))
         assert say(node) == [("n3", PreVote(5)), ("n3", Vote(5))]
 
-    def test_it_remembers_that_over_a_restart(self, newcomer: tuple[Kernel, PeerBook]) -> None:
+    def test_it_remembers_that_over_a_restart(self, newcomer: tuple[Kernel, PeerRegistry]) -> None:
         """On disk before it votes."""
         _, book = newcomer
         book.enable_voting_if_caught_up(commit_index=3, term=4)
-        again = PeerBook.open(
+        again = PeerRegistry.open(
             book._files, node="n1", directory=directory_id(9), members=NAMES, bootstrap=True
         )
         assert not again.may_vote(4)
         assert again.may_vote(5)
 
 
-def through_verdict(admission: int) -> Verdict:
+def through_verdict(admission: int) -> HandshakeVerdict:
     """A member's verdict on a directory that was admitted by that entry."""
-    return Verdict(ACCEPTED, admission)
+    return HandshakeVerdict(ACCEPTED, admission)
 
 
 def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
@@ -273,7 +275,9 @@ def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
     clock = VirtualClock()
     book = Place(1).open_book("n1", bootstrap=True)
     for peer in ("n2", "n3"):
-        book.met(peer, Introduction(bytes.fromhex(directory_id(int(peer[1])))), through_verdict(0))
+        book.on_peer_accepted(
+            peer, HandshakeIdentity(bytes.fromhex(directory_id(int(peer[1])))), through_verdict(0)
+        )
     leader = kernel("n1", ("n2", "n3"), clock=clock, book=book)
     clock.now += 1
     leader.tick()
@@ -303,19 +307,19 @@ def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
 class TestThePeerBook:
     """Judging, remembering, founding."""
 
-    def founders(self) -> dict[str, PeerBook]:
+    def founders(self) -> dict[str, PeerRegistry]:
         return {
             name: Place(place).open_book(name, bootstrap=True)
             for place, name in enumerate(NAMES, 1)
         }
 
-    def meet(self, one: PeerBook, other: PeerBook) -> bool:
-        told = one.introduce(), other.introduce()
-        verdicts = one.judge(other.node, told[1]), other.judge(one.node, told[0])
+    def meet(self, one: PeerRegistry, other: PeerRegistry) -> bool:
+        told = one.build_introduction(), other.build_introduction()
+        verdicts = one.check_peer(other.node, told[1]), other.check_peer(one.node, told[0])
         if any(verdict.code != ACCEPTED for verdict in verdicts):
             return False
-        one.met(other.node, told[1], verdicts[1])
-        other.met(one.node, told[0], verdicts[0])
+        one.on_peer_accepted(other.node, told[1], verdicts[1])
+        other.on_peer_accepted(one.node, told[0], verdicts[0])
         return True
 
     def test_the_boots_of_an_admitted_directory_come_after_all_earlier_ones(self) -> None:
@@ -338,8 +342,8 @@ class TestThePeerBook:
         assert self.meet(books["n1"], books["n3"])
         assert books["n1"].may_vote(1)
         assert not books["n2"].may_vote(1)
-        assert books["n1"].introduce().state == MEMBER
-        assert books["n2"].introduce().state == FOUNDER
+        assert books["n1"].build_introduction().state == MEMBER
+        assert books["n2"].build_introduction().state == FOUNDER
         assert self.meet(books["n2"], books["n3"])
         assert books["n2"].may_vote(1)
 
@@ -347,25 +351,25 @@ class TestThePeerBook:
         """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
         late = Place(7).open_book("n3", bootstrap=False)
-        assert late.introduce().state == NEWCOMER
-        assert books["n1"].judge("n3", late.introduce()).code == NEW_DIRECTORY
+        assert late.build_introduction().state == NEWCOMER
+        assert books["n1"].check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
         assert books["n1"].refused == {"n3": directory_id(7)}
         other = Place(8).open_book("n2", bootstrap=False)
-        assert other.judge("n3", late.introduce()).code == NEW_DIRECTORY
+        assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
     def test_nodes_with_other_limits_refuse_each_other(self) -> None:
         """Their machines would decide differently about one log."""
         books = self.founders()
-        other = Introduction(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
-        assert books["n1"].judge("n2", other).code == OTHER_LIMITS
+        other = HandshakeIdentity(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
+        assert books["n1"].check_peer("n2", other).code == LIMITS_MISMATCH
 
     def test_a_damaged_book_is_fail_stop(self) -> None:
         """With a sentence: guessing would mean trusting anybody."""
         place = Place(1)
         place.open_book("n1", bootstrap=True)
-        data = bytearray(place.disk.contents(WHERE, PEERS_NAME))
+        data = bytearray(place.disk.contents(WHERE, PEERS_FILE_NAME))
         data[20] ^= 1
-        place.disk.damage(WHERE, PEERS_NAME, bytes(data))
+        place.disk.damage(WHERE, PEERS_FILE_NAME, bytes(data))
         with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
             place.open_book("n1", bootstrap=True)
 
@@ -389,12 +393,14 @@ class TestThePeerBook:
         """That is how `holdfast up` knows whether to found a cluster."""
         from holdfast_coordinator.raft.storage.disk import OsDisk
 
-        assert not is_founded(tmp_path / "n1")
+        assert not is_bootstrapped(tmp_path / "n1")
         files = OsDisk().directory(tmp_path / "n1")
-        book = PeerBook.open(
+        book = PeerRegistry.open(
             files, node="n1", directory=directory_id(1), members=("n1", "n2"), bootstrap=True
         )
-        assert not is_founded(tmp_path / "n1")
-        book.met("n2", Introduction(bytes.fromhex(directory_id(2))), through_verdict(0))
-        assert is_founded(tmp_path / "n1")
+        assert not is_bootstrapped(tmp_path / "n1")
+        book.on_peer_accepted(
+            "n2", HandshakeIdentity(bytes.fromhex(directory_id(2))), through_verdict(0)
+        )
+        assert is_bootstrapped(tmp_path / "n1")
         files.close()

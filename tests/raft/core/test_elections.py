@@ -65,8 +65,8 @@ class TestAClosedConnectionIsAReasonToStand:
         leader = three.elect()
         three.cluster.run_for(0.3)
         for other in others(three, leader):
-            three.cluster.hold(leader, other)
-            three.cluster.hold(other, leader)
+            three.cluster.pause_link(leader, other)
+            three.cluster.pause_link(other, leader)
         assert seconds_until_a_leader(three, besides=leader) < 0.95
 
 
@@ -211,14 +211,14 @@ class TestD36LeadershipTransfer:
         leader = three.elect()
         three.cluster.run_for(0.3)
         for other in others(three, leader):
-            three.cluster.hold(leader, other)
+            three.cluster.pause_link(leader, other)
         three.propose(leader, b"x")
         three.kernel(leader).transfer_leadership()
         three.cluster.run_for(0.05)
         sent = [three.cluster.messages_in_flight(leader, other) for other in others(three, leader)]
         assert not any(isinstance(m, TimeoutNow) for messages in sent for m in messages)
         for other in others(three, leader):
-            three.cluster.let_go(leader, other)
+            three.cluster.resume_link(leader, other)
         assert seconds_until_a_leader(three, besides=leader) < 0.3
 
     def test_without_success_the_leader_goes_on_after_a_second(self) -> None:

@@ -14,7 +14,7 @@ from recording_host import RecordingHost
 from holdfast_coordinator.local_cluster import free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
-from holdfast_coordinator.raft.storage.datadir import LIMITS_NAME
+from holdfast_coordinator.raft.storage.datadir import LIMITS_FILE
 
 NAMES = ("n1", "n2", "n3")
 
@@ -105,7 +105,7 @@ async def test_nodes_with_other_limits_refuse_each_other(cluster: Engines) -> No
     await cluster.stop("n3")
     with pytest.raises(EngineFailure, match="other `limits` or `quotas`"):
         await cluster.start("n3", bootstrap=False, digest=b"x" * 16)
-    (cluster.path / "n3" / LIMITS_NAME).unlink()
+    (cluster.path / "n3" / LIMITS_FILE).unlink()
     odd = await cluster.start("n3", bootstrap=False, digest=b"x" * 16)
     await cluster.until(lambda: odd.stats.frames_rejected["other limits"] > 0)
     await cluster.until(

@@ -16,8 +16,8 @@ from aiohttp import hdrs, web
 
 from holdfast import wire
 from holdfast.protocol import bodies, queries, views
-from holdfast.protocol.calls import problem_of
-from holdfast.protocol.problems import Problem, bad_request, of_refusal
+from holdfast.protocol.calls import problem_for_outcome
+from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
 from holdfast.table.outcomes import Outcome, Refused
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth import ownership
@@ -63,7 +63,7 @@ class IncrementalScan(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Calls:
+class HandlerContext:
     """The node, metrics and limits shared by all HTTP handlers, with helpers to read and change the lock table."""
 
     node: NodePort
@@ -87,15 +87,15 @@ class Calls:
             outcome = ownership.restore_client_session_id(identity, operation, outcome)
         if isinstance(outcome, expected):
             return outcome
-        raise self.problem_of(identity, outcome)
+        raise self.convert_failure(identity, outcome)
 
-    def problem_of(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
+    def convert_failure(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
         if isinstance(outcome, Refused) and outcome.code == Code.FORBIDDEN:
             return build_forbidden_error()
-        problem = problem_of(outcome, self.node.session_ref)
+        problem = problem_for_outcome(outcome, self.node.session_ref)
         if problem.cycle:
             problem.cycle = redact_deadlock_cycle(identity, problem.cycle)
         return problem
@@ -108,18 +108,18 @@ class Calls:
         """
         refusal = await self.node.barrier()
         if refusal is None:
-            return await self.node.whole()
+            return await self.node.readable_table()
         if isinstance(refusal, Unknown):
             raise Problem(
                 Code.NO_LEADER,
                 f"{refusal.detail}; use ?consistency=local for a possibly stale read from this node",
             )
-        raise of_refusal(refusal, self.node.session_ref)
+        raise problem_from_refusal(refusal, self.node.session_ref)
 
     async def run_in_time_slice(self, read_table: Callable[[Machine], T]) -> T:
         """Run a slow function on the lock table in its own time slice, and return the result."""
         await self.time_slices.wait_for_slice()
-        machine = await self.node.whole()
+        machine = await self.node.readable_table()
         began = self.metrics.now()
         try:
             return read_table(machine)
@@ -138,7 +138,11 @@ class Calls:
 
         while (page := await self.run_in_time_slice(step)) is None:
             pass
-        return page if consistency == "linearizable" else views.aged(page, self.node.lag_ms)
+        return (
+            page
+            if consistency == "linearizable"
+            else views.mark_as_local_read(page, self.node.lag_ms)
+        )
 
     async def read(
         self,
@@ -149,7 +153,10 @@ class Calls:
         """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
         if consistency == "local":
             return build_response(
-                request, views.aged(read_table(await self.node.whole()), self.node.lag_ms)
+                request,
+                views.mark_as_local_read(
+                    read_table(await self.node.readable_table()), self.node.lag_ms
+                ),
             )
         return build_response(request, read_table(await self.barrier()))
 
@@ -174,7 +181,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
 async def read_body_without_query(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
-        parse_query(request, queries.NONE)
+        parse_query(request, queries.NO_PARAMETERS)
     return await read_body(request, decode)
 
 

@@ -63,7 +63,7 @@ def test_a_new_leader_that_does_not_know_yet_what_was_committed_is_not_believed(
         lambda: all(three.journals[name][-1][0].endswith(b"the last") for name in others), within=1
     )
     for other in others:
-        three.cluster.hold(leader, other)
+        three.cluster.pause_link(leader, other)
     three.cluster.run_until(
         lambda: three.kernel(leader).commit_index == three.kernel(leader).last_index, within=0.2
     )

@@ -11,35 +11,35 @@ from holdfast_coordinator.raft.core.messages import (
     ADMISSIONS_MAX,
     DIGEST_BYTES,
     ENTRIES_PER_APPEND_MAX,
+    ENTRY_APPLICATION,
     ENTRY_NO_OP,
-    ENTRY_OWN,
     NODE_NAME_BYTES_MAX,
     REFUSAL_CHARS_MAX,
     SNAPSHOT_BYTES_MAX,
     SNAPSHOT_CHUNK_BYTES,
     Ack,
-    Admissions,
-    AdmitRequest,
+    AdmitDirectoryRequest,
+    AdmittedDirectories,
     Append,
-    ChangeAnswer,
-    ChangeRequest,
     LeadershipTransferRequest,
-    Members,
+    MemberChangeRequest,
+    MemberChangeResponse,
+    MembershipNotice,
     Message,
     MessageError,
     PreVote,
     PreVoteRequest,
-    SnapshotAnswer,
     SnapshotChunk,
     SnapshotOffer,
+    SnapshotResponse,
     TermNotice,
     TimeoutNow,
     Vote,
     VoteRequest,
-    admission_command,
     check_command,
     decode,
     encode,
+    encode_admission_entry,
     encode_members_entry,
     parse_admission,
 )
@@ -66,7 +66,7 @@ def raw(message: Message) -> list[Any]:
 
 def own(length: int) -> bytes:
     """An entry whose payload has this length."""
-    return ENTRY_OWN + bytes(length)
+    return ENTRY_APPLICATION + bytes(length)
 
 
 AT_THE_BOUNDS: list[Message] = [
@@ -75,7 +75,12 @@ AT_THE_BOUNDS: list[Message] = [
     Append(5, 0, 1, 3, 0, ((3, own(ENTRY_BYTES_MAX)), (3, ENTRY_NO_OP), (5, own(0)))),
     Append(1, 0, 1, 0, 0, ((1, ENTRY_NO_OP),) * ENTRIES_PER_APPEND_MAX),
     Append(
-        1, 0, 1, 0, 0, ((1, admission_command(NAME, DIRECTORY)), (1, encode_members_entry(NINE, 3)))
+        1,
+        0,
+        1,
+        0,
+        0,
+        ((1, encode_admission_entry(NAME, DIRECTORY)), (1, encode_members_entry(NINE, 3))),
     ),
     Ack(LAST, LAST, True, False, LAST),
     Ack(0, 1, False, True, 0),
@@ -88,20 +93,20 @@ AT_THE_BOUNDS: list[Message] = [
     PreVote(LAST),
     TimeoutNow(LAST),
     LeadershipTransferRequest(LAST),
-    AdmitRequest(NAME, DIRECTORY),
-    AdmitRequest("n", DIRECTORY),
-    Admissions(((NAME, LAST, DIRECTORY),) * ADMISSIONS_MAX),
-    Admissions(()),
-    Members(Configuration(LAST, NINE, 7)),
-    ChangeRequest(LAST, True, Member("n1", ("there", 65_535), "http://there")),
-    ChangeAnswer(LAST, "c" * REFUSAL_CHARS_MAX, "d" * REFUSAL_CHARS_MAX),
-    ChangeAnswer(0, "", ""),
+    AdmitDirectoryRequest(NAME, DIRECTORY),
+    AdmitDirectoryRequest("n", DIRECTORY),
+    AdmittedDirectories(((NAME, LAST, DIRECTORY),) * ADMISSIONS_MAX),
+    AdmittedDirectories(()),
+    MembershipNotice(Configuration(LAST, NINE, 7)),
+    MemberChangeRequest(LAST, True, Member("n1", ("there", 65_535), "http://there")),
+    MemberChangeResponse(LAST, "c" * REFUSAL_CHARS_MAX, "d" * REFUSAL_CHARS_MAX),
+    MemberChangeResponse(0, "", ""),
     SnapshotOffer(LAST, LAST, LAST, LAST, SNAPSHOT_BYTES_MAX, DIGEST),
     SnapshotOffer(0, 0, 1, 0, 1, DIGEST),
     SnapshotChunk(LAST, LAST, LAST, LAST, bytes(SNAPSHOT_CHUNK_BYTES)),
     SnapshotChunk(0, 0, 0, 0, b"x"),
-    SnapshotAnswer(LAST, LAST, LAST, LAST, True),
-    SnapshotAnswer(0, 0, 0, 0, False),
+    SnapshotResponse(LAST, LAST, LAST, LAST, True),
+    SnapshotResponse(0, 0, 0, 0, False),
 ]
 
 
@@ -139,14 +144,14 @@ TOO_MUCH: list[Message] = [
     Append(1, 0, 1, 0, 0, ((1, ENTRY_NO_OP),) * (ENTRIES_PER_APPEND_MAX + 1)),
     Ack(0, 0, True, False, 0),
     Ack(0, 1, True, True, 0),
-    AdmitRequest("", DIRECTORY),
-    AdmitRequest(NAME + "n", DIRECTORY),
-    AdmitRequest("n", DIRECTORY[1:]),
-    AdmitRequest("n", DIRECTORY + "0"),
-    AdmitRequest("n", "g" + DIRECTORY[1:]),
-    Admissions((("n", 1, DIRECTORY),) * (ADMISSIONS_MAX + 1)),
-    ChangeAnswer(0, "c" * (REFUSAL_CHARS_MAX + 1), ""),
-    ChangeAnswer(0, "", "d" * (REFUSAL_CHARS_MAX + 1)),
+    AdmitDirectoryRequest("", DIRECTORY),
+    AdmitDirectoryRequest(NAME + "n", DIRECTORY),
+    AdmitDirectoryRequest("n", DIRECTORY[1:]),
+    AdmitDirectoryRequest("n", DIRECTORY + "0"),
+    AdmitDirectoryRequest("n", "g" + DIRECTORY[1:]),
+    AdmittedDirectories((("n", 1, DIRECTORY),) * (ADMISSIONS_MAX + 1)),
+    MemberChangeResponse(0, "c" * (REFUSAL_CHARS_MAX + 1), ""),
+    MemberChangeResponse(0, "", "d" * (REFUSAL_CHARS_MAX + 1)),
     SnapshotOffer(3, 0, 0, 1, 1, DIGEST),
     SnapshotOffer(3, 0, 1, 4, 1, DIGEST),
     SnapshotOffer(3, 0, 1, 1, 0, DIGEST),
@@ -168,12 +173,12 @@ def test_one_further_is_refused(message: Message) -> None:
 def test_an_admission_names_a_node_and_a_directory() -> None:
     """In the log as in a message; a name of one letter, and one as long as a name may be."""
     for name in ("n", NAME):
-        assert parse_admission(admission_command(name, DIRECTORY)) == (name, DIRECTORY)
+        assert parse_admission(encode_admission_entry(name, DIRECTORY)) == (name, DIRECTORY)
     for wrong in ("", NAME + "n"):
         with pytest.raises(MessageError):
-            parse_admission(admission_command(wrong, DIRECTORY))
+            parse_admission(encode_admission_entry(wrong, DIRECTORY))
     with pytest.raises(MessageError):
-        parse_admission(admission_command("", DIRECTORY)[:-1])
+        parse_admission(encode_admission_entry("", DIRECTORY)[:-1])
 
 
 def test_an_entry_of_the_log_may_be_as_long_as_a_payload_and_its_type() -> None:

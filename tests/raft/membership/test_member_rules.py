@@ -8,15 +8,15 @@ from one_node import HEARTBEAT, JUST, SHORTEST, Node
 from test_membership import Changing
 from test_replication_rules import acknowledge, established, propose
 
-from holdfast_coordinator.raft.core.messages import Members
+from holdfast_coordinator.raft.core.messages import MembershipNotice
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
 from holdfast_coordinator.raft.membership.peers import (
     FOUNDER,
     MEMBER,
-    Introduction,
+    HandshakeIdentity,
+    HandshakeVerdict,
     RegisteredDirectory,
-    Verdict,
 )
 
 N4 = Member("n4", ("there", 4), "http://there:4")
@@ -138,7 +138,7 @@ def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
 
     def told(index: int, *names: str) -> None:
         members = tuple(Member(name, (name, 1)) for name in names)
-        node.hears("n2", Members(Configuration(index, members)))
+        node.hears("n2", MembershipNotice(Configuration(index, members)))
 
     told(17, "n2", "n3", "n7")
     assert sorted(node.kernel.contacts) == ["n2", "n3", "n7"]
@@ -148,7 +148,9 @@ def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
     assert sorted(node.kernel.contacts) == ["n2", "n3", "n9"]
     assert voters(node) == "n1 n2 n3"
     node.kernel.peer_connected("n3")
-    told_on = [each for peer, each in node.after(0) if peer == "n3" and isinstance(each, Members)]
+    told_on = [
+        each for peer, each in node.after(0) if peer == "n3" and isinstance(each, MembershipNotice)
+    ]
     assert [each.configuration.index for each in told_on] == [18]
 
 
@@ -162,7 +164,7 @@ def test_a_configuration_says_which_directories_belong() -> None:
         for name, number, admission in ((one, 55, 5), ("n7", 77, 7), ("n8", 88, 0))
     )
     members = (*members, Member("n9", ("n9", 1)))  # it has not come yet
-    cluster.kernel(leader).receive(two, Members(Configuration(17, members)))
+    cluster.kernel(leader).receive(two, MembershipNotice(Configuration(17, members)))
     known = cluster.books[leader].known
     assert known[one] == RegisteredDirectory(directory_id(55), 5)
     assert known["n7"] == RegisteredDirectory(directory_id(77), 7)
@@ -177,7 +179,7 @@ def test_an_operator_who_asks_twice_admits_a_directory_once() -> None:
     gone, other = (name for name in cluster.names if name != leader)
     cluster.crash(gone)
     cluster.run_for(0.2)
-    cluster.hold(leader, other)
+    cluster.pause_link(leader, other)
     node = cluster.kernel(leader)
     before = node.last_index
     for directory, count in ((77, 1), (77, 1), (78, 2)):
@@ -198,7 +200,7 @@ class TestTheBookOnDisk:
         def check() -> None:
             again = place.open_book("n1", bootstrap=False)
             assert again.known == book.known
-            assert again.introduce() == book.introduce()
+            assert again.build_introduction() == book.build_introduction()
             assert [again.may_vote(term) for term in range(9)] == [
                 book.may_vote(term) for term in range(9)
             ]
@@ -206,8 +208,10 @@ class TestTheBookOnDisk:
         check()
         book.admit("n1", 7, book.directory)
         check()
-        theirs = Introduction(bytes.fromhex(directory_id(2)), book.introduce().limits, MEMBER)
-        book.met("n2", theirs, Verdict(admission=7))
+        theirs = HandshakeIdentity(
+            bytes.fromhex(directory_id(2)), book.build_introduction().limits, MEMBER
+        )
+        book.on_peer_accepted("n2", theirs, HandshakeVerdict(admission=7))
         check()
         book.record_founder_directory("n3", directory_id(3))
         check()
@@ -223,8 +227,10 @@ class TestTheBookOnDisk:
     def test_an_admitted_node_counts_for_what_it_has_with_its_admission(self) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
         book = Place(1).open_book("n1", bootstrap=True)
-        theirs = Introduction(bytes.fromhex(directory_id(2)), book.introduce().limits, FOUNDER)
-        book.met("n2", theirs, Verdict())
+        theirs = HandshakeIdentity(
+            bytes.fromhex(directory_id(2)), book.build_introduction().limits, FOUNDER
+        )
+        book.on_peer_accepted("n2", theirs, HandshakeVerdict())
         book.admit("n3", 9, directory_id(33))
         assert book.can_count_ack("n2", 1, 1)
         assert not book.can_count_ack("n9", 99, 99)

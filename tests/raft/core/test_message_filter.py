@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from holdfast_coordinator.raft.core.message_filter import (
-    Fresh,
-    Gap,
+    LogMismatch,
+    NewEntries,
     NoNewEntries,
-    Voters,
+    VoteTally,
+    compare_append_with_log,
     next_index_after_reset,
-    normalise,
 )
 from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -34,43 +34,43 @@ LOG = log(5, 1, 1, 3, 3, 3)
     ("message", "plan"),
     [
         # It does not connect: the leader goes on behind the end.
-        (append(10, 3), Gap(10)),
+        (append(10, 3), LogMismatch(10)),
         (append(9, 3), NoNewEntries(9)),
         # All of it is there, or a part of it, or it is in the snapshot.
         (append(5, 1, 1, 3), NoNewEntries(7)),
         (append(3, 1, 1, 1), NoNewEntries(5)),
         (append(2, 0, 1), NoNewEntries(3)),
         # New entries behind the end.
-        (append(9, 3, 4), Fresh(9, 3, [(b"4", 10, 4)], 10)),
-        (append(8, 3, 3, 4, 4), Fresh(9, 3, [(b"4", 10, 4), (b"4", 11, 4)], 11)),
-        (append(3, 1, 1, 1, 1, 3, 3, 3, 5), Fresh(9, 3, [(b"5", 10, 5)], 10)),
+        (append(9, 3, 4), NewEntries(9, 3, [(b"4", 10, 4)], 10)),
+        (append(8, 3, 3, 4, 4), NewEntries(9, 3, [(b"4", 10, 4), (b"4", 11, 4)], 11)),
+        (append(3, 1, 1, 1, 1, 3, 3, 3, 5), NewEntries(9, 3, [(b"5", 10, 5)], 10)),
         # A conflict: from the first entry that differs.
-        (append(6, 1, 3, 4, 4), Fresh(7, 3, [(b"4", 8, 4), (b"4", 9, 4)], 9)),
-        (append(6, 1, 2), Fresh(6, 1, [(b"2", 7, 2)], 7)),
+        (append(6, 1, 3, 4, 4), NewEntries(7, 3, [(b"4", 8, 4), (b"4", 9, 4)], 9)),
+        (append(6, 1, 2), NewEntries(6, 1, [(b"2", 7, 2)], 7)),
         # The entry before it differs: one term back, to where that begins.
-        (append(9, 4), Gap(7)),
-        (append(8, 2), Gap(7)),
-        (append(6, 2), Gap(6)),
+        (append(9, 4), LogMismatch(7)),
+        (append(8, 2), LogMismatch(7)),
+        (append(6, 2), LogMismatch(6)),
     ],
 )
 def test_only_what_is_missing_or_in_conflict_is_passed_on(message: Append, plan: object) -> None:
     """Everything up to entry 5 is committed."""
-    assert normalise(message, LOG, 5) == plan
+    assert compare_append_with_log(message, LOG, 5) == plan
 
 
 def test_the_first_entry_of_a_log_is_compared_too() -> None:
     """There is none before it to go back to."""
-    assert normalise(append(5, 2), LOG, 4) == Gap(6)
-    assert normalise(append(5, 1), LOG, 4) == NoNewEntries(5)
-    assert normalise(append(6, 2), log(5, 1, 1), 4) == Gap(6)
+    assert compare_append_with_log(append(5, 2), LOG, 4) == LogMismatch(6)
+    assert compare_append_with_log(append(5, 1), LOG, 4) == NoNewEntries(5)
+    assert compare_append_with_log(append(6, 2), log(5, 1, 1), 4) == LogMismatch(6)
 
 
 @pytest.mark.parametrize("message", [append(7, 2), append(6, 1, 4), append(5, 1, 1, 4)])
 def test_a_leader_that_contradicts_what_is_committed_stops_the_node(message: Append) -> None:
     """One entry further it is an ordinary conflict."""
-    assert not isinstance(normalise(message, LOG, 6), NoNewEntries)
+    assert not isinstance(compare_append_with_log(message, LOG, 6), NoNewEntries)
     with pytest.raises(EngineFailure, match="contradicts entry 7, which is committed here"):
-        normalise(message, LOG, 7)
+        compare_append_with_log(message, LOG, 7)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_leader_goes_back_to_where_the_peer_wants_it(
 
 def test_votes_are_of_one_term() -> None:
     """A new term begins without any."""
-    voters = Voters()
+    voters = VoteTally()
     assert voters.names(-1) == frozenset()
     assert [voters.add(3, name) for name in ("a", "b", "a")] == [True, True, False]
     assert (voters.names(3), voters.names(2)) == ({"a", "b"}, frozenset())
@@ -97,5 +97,5 @@ def test_votes_are_of_one_term() -> None:
 def test_the_last_entry_may_be_committed_too() -> None:
     """What comes behind it contradicts nothing."""
     with pytest.raises(EngineFailure, match="contradicts entry 9"):
-        normalise(append(8, 3, 4), LOG, 9)
-    assert normalise(append(9, 3, 4), LOG, 9) == Fresh(9, 3, [(b"4", 10, 4)], 10)
+        compare_append_with_log(append(8, 3, 4), LOG, 9)
+    assert compare_append_with_log(append(9, 3, 4), LOG, 9) == NewEntries(9, 3, [(b"4", 10, 4)], 10)
