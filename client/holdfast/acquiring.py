@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from holdfast import wire
+from holdfast import tracing, wire
 from holdfast.async_grant import SharedGrant
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
@@ -68,8 +68,14 @@ class Acquirer:
             raise ClientClosed("the client was closed")
         self._requester.settle()
 
-    async def acquire(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> Grant:
+    async def acquire(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object, *, in_span: bool = False
+    ) -> Grant:
         """Acquire the keys for a task or thread, and return a grant that is currently valid."""
+        if (recorder := tracing.recorder) is not None and not in_span:
+            return await recorder.trace_acquire(
+                self.acquire(keys, options, holder, in_span=True), keys
+            )
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
@@ -110,7 +116,10 @@ class Acquirer:
                     f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
                 ) from error
             try:
-                response = await session.acquire(keys, wait_until, context, options)
+                request = session.acquire(keys, wait_until, context, options)
+                if recorder is not None and wait_until > now:
+                    request = recorder.trace_wait(request, keys)
+                response = await request
                 if isinstance(response, Granted):
                     grant = self._register_grant(session, response, options, holder)
                     if grant is not None:

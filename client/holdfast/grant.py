@@ -67,6 +67,7 @@ class Grant:
         "_is_unclean_on_error",
         "_lease",
         "_lost",
+        "_on_end",
         "_outcome",
         "_recovering",
         "_session",
@@ -157,6 +158,7 @@ class Grant:
         self._checkpoint_number = 0  # the sequence number of the last checkpoint
         self._outcome: ReleaseOutcome | None = None  # reported with the release
         self._is_attempt = self._is_unclean_on_error = False
+        self._on_end: Callable[[Grant], None] | None = None  # ends the span of a traced hold
 
     @property
     def fence(self) -> int | None:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import enum
 import functools
 import inspect
+from contextlib import nullcontext
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
+from holdfast import tracing
 from holdfast.async_grant import check_retain, store_result
 from holdfast.decorator import KeyTemplates, function_name, is_coroutine_or_generator, running_grant
 from holdfast.errors import (
@@ -134,12 +136,17 @@ class OnceFunction:
         keys, digest, codec = self._prepare(args, kwargs)
         grant = None
         try:
-            with client._lock_with(keys, self._blocking_options(digest)) as grant:
+            with (
+                _trace_call(keys) as span,
+                client._lock_with(keys, self._blocking_options(digest)) as grant,
+            ):
                 before = running_grant.set(grant)
                 try:
                     result = NOT_DONE
                     if grant._recovering is not None:
                         result = self._checked_recovery(grant, self._call_recover(args, kwargs))
+                    if span is not None:
+                        _set_outcome(span, result)
                     if result is NOT_DONE:
                         try:
                             result = self._function(*args, **kwargs)
@@ -165,24 +172,27 @@ class OnceFunction:
         lock: Lock[Grant] = Lock(client, keys, self._async_options(digest))
         grant = None
         try:
-            async with lock as grant:
-                before = running_grant.set(grant)
-                try:
-                    result = NOT_DONE
-                    if grant._recovering is not None:
-                        found = self._call_recover(args, kwargs)
-                        found = await found if inspect.isawaitable(found) else found
-                        result = self._checked_recovery(grant, found)
-                    if result is NOT_DONE:
-                        try:
-                            result = await self._function(*args, **kwargs)
-                        except self._no_effect:
-                            grant._outcome = "no_effect"
-                            raise
-                finally:
-                    running_grant.reset(before)
-                await store_result(grant, self._encode(codec, grant, result), self._retain_ms)
-                return result
+            with _trace_call(keys) as span:
+                async with lock as grant:
+                    before = running_grant.set(grant)
+                    try:
+                        result = NOT_DONE
+                        if grant._recovering is not None:
+                            found = self._call_recover(args, kwargs)
+                            found = await found if inspect.isawaitable(found) else found
+                            result = self._checked_recovery(grant, found)
+                        if span is not None:
+                            _set_outcome(span, result)
+                        if result is NOT_DONE:
+                            try:
+                                result = await self._function(*args, **kwargs)
+                            except self._no_effect:
+                                grant._outcome = "no_effect"
+                                raise
+                    finally:
+                        running_grant.reset(before)
+                    await store_result(grant, self._encode(codec, grant, result), self._retain_ms)
+                    return result
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body
                 raise
@@ -270,6 +280,18 @@ class OnceFunction:
                 f"correct it with `holdfast resolve --token {refusal.closed.token} --result`",
                 closed=refusal.closed,
             ) from error
+
+
+_UNTRACED: Final = nullcontext()
+
+
+def _trace_call(keys: tuple[str, ...]) -> AbstractContextManager[Any]:
+    recorder = tracing.recorder
+    return _UNTRACED if recorder is None else recorder.record("holdfast.once", keys)
+
+
+def _set_outcome(span: Any, recovered: object) -> None:
+    span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
 
 
 def _exception_classes(given: Any) -> tuple[type[BaseException], ...]:

@@ -191,6 +191,8 @@ class HoldRegistry:
                 else:
                     del on_key[token]
         if was_registered:
+            if grant._on_end is not None:
+                grant._on_end(grant)
             holder, counts = grant._holder, self.counts
             left = counts.pop(holder) - 1
             if left:

@@ -1,0 +1,106 @@
+"""Spans as the OpenTelemetry SDK exports them."""
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+import holdfast
+from holdfast import tracing
+
+
+@pytest.fixture
+def provider():
+    provider = TracerProvider(shutdown_on_exit=False)
+    tracing.instrument(provider)
+    yield provider
+    tracing.uninstrument()
+
+
+@pytest.fixture
+def spans(provider):
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return lambda name="": [
+        each for each in exporter.get_finished_spans() if each.name.endswith(name)
+    ]
+
+
+def outcomes(spans):
+    return [each.attributes.get("holdfast.outcome") for each in spans]
+
+
+def test_blocking_spans_belong_to_the_trace_of_the_caller(holdfast_cluster, provider, spans):
+    hf = holdfast_cluster.connect_sync()
+    with (
+        provider.get_tracer("test").start_as_current_span("request"),
+        hf.lock("k", wait=1) as grant,
+    ):
+        pass
+    wait, acquire, hold, request = spans()
+    assert [wait.name, acquire.name, hold.name] == [
+        "holdfast.wait",
+        "holdfast.acquire",
+        "holdfast.hold",
+    ]
+    assert (wait.parent, acquire.parent, hold.parent) == (
+        acquire.context,
+        request.context,
+        request.context,
+    )
+    assert hold.attributes["holdfast.token"] == grant.token
+
+
+async def test_a_wait_lasts_until_the_lost_hold_before_it_ends(holdfast_cluster, spans):
+    async with holdfast_cluster as cluster:
+        first, second = cluster.connect(), cluster.connect()
+        assert await first.acquire_lock("k")
+        waiting = asyncio.create_task(second.acquire_lock("k", wait=60))
+        await cluster.settle()
+        assert spans("wait") == []
+        cluster.partition(first)
+        assert await cluster.run(waiting)
+        assert await second.release_lock("k")
+    assert outcomes(spans("hold")) == ["lost", "released"]
+    assert spans("wait")[0].end_time >= spans("hold")[0].end_time
+
+
+@pytest.mark.parametrize("record_keys", [False, True])
+def test_once_reports_its_outcome_and_keys_only_on_request(
+    holdfast_cluster, provider, spans, record_keys
+):
+    tracing.instrument(provider, record_keys=record_keys)
+
+    @holdfast_cluster.connect_sync().once("{payment}", recover=lambda payment: "found")
+    def collect(payment):
+        if payment == "secret":
+            raise TimeoutError(payment)
+
+    with pytest.raises(TimeoutError):
+        collect("secret")
+    assert [collect(each) for each in ("secret", "secret", "other")] == ["found", "found", None]
+    assert outcomes(spans("once")) == ["executed", "recovered", "already_done", "executed"]
+    assert spans("once")[0].attributes["error.type"] == "TimeoutError"
+    assert outcomes(spans("hold")) == ["failed", "released", "released"]
+    assert any("secret" in each.to_json() for each in spans()) is record_keys
+
+
+async def test_an_async_once_is_the_parent_of_the_spans_of_its_body(provider, spans):
+    async with holdfast.connect("memory://tracing") as hf:
+
+        @hf.once("k")
+        async def collect():
+            provider.get_tracer("test").start_span("charge").end()
+
+        await collect()
+    assert spans("charge")[0].parent == spans("once")[0].context
+
+
+def test_opentelemetry_is_not_imported_unless_tracing_is_on():
+    program = "import sys, holdfast; holdfast.connect_sync('memory://').once('k')(lambda: 1)()"
+    program += "; print('opentelemetry' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"  # noqa: S603 - a constant
