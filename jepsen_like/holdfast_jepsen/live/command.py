@@ -1,6 +1,6 @@
 """`holdfast-jepsen live`: its options, its progress line, its files.
 
-Rule: the files of a run are in one directory, and what they are is in docs/internals/testing.md. The exit code is that of every command here.
+A run writes its files to one directory; docs/internals/testing.md describes them and the exit codes.
 """
 
 from __future__ import annotations

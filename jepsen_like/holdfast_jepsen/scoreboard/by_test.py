@@ -276,7 +276,7 @@ BY_TEST = (
            "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
     ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
            "tests/node/test_node.py::test_a_lost_message_is_sent_again_and_acts_once",
-           (OperationForwarder, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # nobody has an answer yet
+           (OperationForwarder, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
     ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
            (shield, "_first_index_of_term", _first_only)),

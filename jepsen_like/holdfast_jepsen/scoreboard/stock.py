@@ -1,4 +1,4 @@
-"""For each deviation of the audit, a test that shows the unchanged pysyncobj failing, under the schedule of docs/internals/engine.md."""
+"""Tests that show the unchanged pysyncobj failing, one for each deviation in docs/internals/engine.md."""
 
 from __future__ import annotations
 
