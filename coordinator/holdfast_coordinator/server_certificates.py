@@ -59,7 +59,7 @@ def find_certificate_warnings(
 ) -> list[str]:
     """Return warnings about a usable but questionable server certificate.
 
-    Call it after `load_server_context`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
+    Call after `load_server_context`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
     may have signed the certificate.
     """
     found = key_warnings(files.key)

@@ -58,7 +58,10 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
             cluster.add_node_to_config(name)
         for name in ("n4", "n5"):
             await cluster.start_without_waiting(name, "--bootstrap")
-        status, said = await members(cluster, "apply", "--config", cluster.config_path)
+        status, said = await members(
+            cluster, "apply", "--config", cluster.config_path, "--wait", WITHIN_SECONDS
+        )
+        said += "".join(cluster.log(name)[-2000:] for name in cluster.names if status)
         assert (status, "n5 are voting members of the cluster" in said) == (0, True), said
         assert await voters(cluster) == {"n1", "n2", "n3", "n4", "n5"}
         async with (

@@ -37,8 +37,8 @@ from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.raft.dispatcher import PeerEventDispatcher
     from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.transport.peer_connection import NetworkListener
 
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
@@ -79,7 +79,7 @@ class EngineResources:
         return 0 if newest is None else newest.index
 
     async def open(
-        self, host: Host, receiver: PeerEventDispatcher, new_nonce: Callable[[int], bytes]
+        self, host: Host, receiver: NetworkListener, new_nonce: Callable[[int], bytes]
     ) -> EngineStats:
         """Recover the node from its data directory, listen for peers, and return the engine's counters.
 
@@ -192,7 +192,7 @@ class EngineResources:
     def _create_network(
         self,
         registry: PeerRegistry,
-        receiver: PeerEventDispatcher,
+        receiver: NetworkListener,
         new_nonce: Callable[[int], bytes],
     ) -> PeerNetwork:
         config = self.config
