@@ -135,17 +135,6 @@ class AdmissionController:
             return False
         return self._is_below_fair_share(tenant)
 
-    def try_admit_batch(
-        self, count: int, *, in_flight: int, waiting: int, tenant: str = ""
-    ) -> bool:
-        """Admit `count` operations at once if all fit, or return False so that each is checked separately."""
-        in_flight += count - 1
-        if in_flight >= self.in_flight_max or waiting + in_flight >= WAITING_MAX:
-            return False
-        self._in_flight_peak = max(self._in_flight_peak, in_flight)
-        self._recent_admissions[tenant] += count
-        return True
-
     def _is_below_fair_share(self, tenant: str) -> bool:
         """Return whether a tenant had less than half of an equal share of recent admissions.
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, cast
 
@@ -24,7 +24,6 @@ from holdfast._version import __version__
 from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek_format_level
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast.table.levels import (
-    HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
     SUPPORTED_LEVELS,
     required_level,
@@ -208,17 +207,12 @@ class Node:
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
         """Submit a batch of one tenant's operations, delivering each outcome through its submission."""
         now_ns, pending = self._clock_ns(), self._submissions
-        admitted: Iterable[Submission] = submissions
-        needs_only_capacity_check = (
-            self._table.level == HIGHEST_LEVEL and self._members.includes_this_node
-        )
-        in_flight = len(pending.admitted) + len(pending.outstanding)
-        if not needs_only_capacity_check or not self._admission.try_admit_batch(
-            len(submissions), in_flight=in_flight, waiting=len(pending.waiting), tenant=tenant
-        ):
-            admitted = self._admit_individually(submissions, tenant)
         has_only_renewals = True
-        for submission in admitted:
+        for submission in submissions:
+            refused = self._admit_or_refuse(submission.operation, tenant)
+            if refused is not None:
+                submission.respond(refused)
+                continue
             submission.admitted_ns = now_ns
             pending.admitted.append(submission)
             if has_only_renewals and type(submission.operation) is not RenewSession:
@@ -227,17 +221,6 @@ class Node:
             self._forwarding.schedule_later()
         else:
             self._forwarding.schedule()
-
-    def _admit_individually(
-        self, submissions: Sequence[Submission], tenant: str
-    ) -> Iterator[Submission]:
-        """Yield the submissions that pass admission control one by one, and refuse the others."""
-        for submission in submissions:
-            refused = self._admit_or_refuse(submission.operation, tenant)
-            if refused is None:
-                yield submission
-            else:
-                submission.respond(refused)
 
     def abandon(self, submission: Submission) -> None:
         """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""

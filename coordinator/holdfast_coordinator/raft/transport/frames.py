@@ -8,7 +8,6 @@ peer_connection.py defines the order of the handshake, and core/messages.py the 
 
 from __future__ import annotations
 
-import functools
 import hmac
 import struct
 from typing import TYPE_CHECKING, Any
@@ -44,8 +43,6 @@ VERDICT_SEQUENCE = 2**64 - 1
 LENGTH_PREFIX = struct.Struct("<I")
 LENGTH_BYTES = LENGTH_PREFIX.size
 _SEQUENCE = struct.Struct("<Q")
-_HMAC_CACHE_SIZE = 64
-"""The number of cached HMAC keys; each connection uses two."""
 
 
 class ConnectionRejected(Exception):  # the reasons are metric labels
@@ -111,31 +108,19 @@ def compute_proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) ->
 
 def pack_frame(key: bytes, sequence: int, body: bytes) -> bytes:
     """Encode a frame as its length, its message authentication code and `body`."""
-    code = _cached_hmac(key).copy()
-    code.update(_SEQUENCE.pack(sequence) + body)
-    packed: bytes = LENGTH_PREFIX.pack(MAC_BYTES + len(body)) + code.digest()[:MAC_BYTES] + body
-    return packed
+    return LENGTH_PREFIX.pack(MAC_BYTES + len(body)) + _compute_mac(key, sequence, body) + body
 
 
 def verify_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
     """Authenticate a frame, given without its length prefix, and return its body or raise `ConnectionRejected`."""
     body = frame[MAC_BYTES:]
-    code = _cached_hmac(key).copy()
-    code.update(_SEQUENCE.pack(sequence) + body)
-    if not hmac.compare_digest(frame[:MAC_BYTES], code.digest()[:MAC_BYTES]):
+    if not hmac.compare_digest(frame[:MAC_BYTES], _compute_mac(key, sequence, body)):
         raise ConnectionRejected("frame code")
     return body
 
 
-@functools.lru_cache(maxsize=_HMAC_CACHE_SIZE)
-def _cached_hmac(key: bytes) -> Any:
-    """Return a cached HMAC object initialized with `key`, to be copied for each frame.
-
-    Initialization costs more than hashing a small frame. The OpenSSL object that `hmac.HMAC` wraps needs a third of the
-    calls.
-    """
-    keyed = hmac.new(key, digestmod="sha256")
-    return getattr(keyed, "_hmac", None) or keyed
+def _compute_mac(key: bytes, sequence: int, body: bytes) -> bytes:
+    return hmac.digest(key, _SEQUENCE.pack(sequence) + body, "sha256")[:MAC_BYTES]
 
 
 def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
