@@ -71,7 +71,7 @@ __all__ = [
 class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of cluster.yml, before validation.
 
-    The names under `validate_limits` are checked against the fields of `Limits` and `HttpLimits`.
+    The names under `limits` are checked against the fields of `Limits` and `HttpLimits`.
     """
 
     cluster: str

@@ -1,4 +1,4 @@
-"""Range checks for `validate_timing`, `validate_snapshots`, `validate_limits` and `format_level_max` in cluster.yml.
+"""Range checks for `timing`, `snapshots`, `limits` and `format_level_max` in cluster.yml.
 
 The lock table's `Limits` validates its own constraints; this module adds those of Raft and of the clients.
 """

@@ -1,6 +1,7 @@
 """The data types of a node's diagnostic report.
 
 `holdfast status` shows the report and `holdfast doctor` compares it across nodes. It contains no key, owner or secret.
+`DiskSyncTimes`, `CertificateReport` and `PeerReport` are sent unchanged, so their fields are part of the HTTP API.
 """
 
 from __future__ import annotations

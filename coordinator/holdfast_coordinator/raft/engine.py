@@ -175,7 +175,7 @@ class Engine:
         """Counts of rejected frames and dropped messages from peers, by reason."""
         if self._resources.network is None:
             return Counter()
-        return self.stats.frames_rejected + self.stats.messages_dropped
+        return self.stats.frames_rejected + self.stats.kernel.dropped
 
     @property
     def storage(self) -> StorageStatus:

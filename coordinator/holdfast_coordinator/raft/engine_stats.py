@@ -48,8 +48,3 @@ class EngineStats:
     def frames_rejected(self) -> Counter[str]:
         """Counts of peer connections closed because of invalid input, by reason."""
         return self.transport.rejected
-
-    @property
-    def messages_dropped(self) -> Counter[str]:
-        """Counts of Raft messages that the kernel discarded, by reason."""
-        return self.kernel.dropped

@@ -138,11 +138,11 @@ class HandlerContext:
 
         while (page := await self.run_in_time_slice(step)) is None:
             pass
-        return (
-            page
-            if consistency == "linearizable"
-            else views.mark_as_local_read(page, self.node.lag_ms)
-        )
+        return self.mark_if_local(page, consistency)
+
+    def mark_if_local(self, view: S, consistency: queries.Consistency) -> S:
+        """Return `view`, marked with this node's lag if the read was local."""
+        return views.mark_as_local_read(view, self.node.lag_ms) if consistency == "local" else view
 
     async def read(
         self,
@@ -151,14 +151,8 @@ class HandlerContext:
         read_table: Callable[[Machine], S],
     ) -> web.Response:
         """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
-        if consistency == "local":
-            return build_response(
-                request,
-                views.mark_as_local_read(
-                    read_table(await self.node.readable_table()), self.node.lag_ms
-                ),
-            )
-        return build_response(request, read_table(await self.barrier()))
+        machine = await (self.node.readable_table() if consistency == "local" else self.barrier())
+        return build_response(request, self.mark_if_local(read_table(machine), consistency))
 
 
 def define_post_route(path: str, handler: Handler) -> web.RouteDef:
@@ -169,6 +163,11 @@ def define_post_route(path: str, handler: Handler) -> web.RouteDef:
 def parse_query(request: web.Request, allowed: frozenset[str]) -> dict[str, str]:
     """Parse the request's query string, rejecting parameters that are not in `allowed`."""
     return queries.parse(request.rel_url.raw_query_string, allowed)
+
+
+def parse_consistency(request: web.Request) -> queries.Consistency:
+    """Return the requested read consistency, rejecting any other query parameter."""
+    return queries.parse_consistency(parse_query(request, queries.CONSISTENCY_PARAMETERS))
 
 
 def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> web.Response:

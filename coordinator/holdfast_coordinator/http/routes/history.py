@@ -17,7 +17,6 @@ from holdfast.protocol.history_views import (
     record_view,
 )
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.views import mark_as_local_read
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
@@ -26,6 +25,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    parse_consistency,
     parse_query,
     read_body,
 )
@@ -69,9 +69,7 @@ class HistoryHandlers:
 
     async def explain_from_body(self, request: web.Request) -> web.Response:
         """Explain the current state of the lock named in the request body."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         body = await read_body(request, bodies.decode_explain)
         return await self._respond_with_explanation(request, body, consistency)
 
@@ -94,9 +92,7 @@ class HistoryHandlers:
         if consistency == "linearizable":
             await context.barrier()
         found = await context.run_in_time_slice(explanation)
-        return build_response(
-            request, mark_as_local_read(found, node.lag_ms) if consistency == "local" else found
-        )
+        return build_response(request, context.mark_if_local(found, consistency))
 
     async def get_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the query string."""
@@ -108,9 +104,7 @@ class HistoryHandlers:
 
     async def read_history(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the request body."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         body = await read_body(request, bodies.decode_history)
         return await self._respond_with_history(request, body, consistency)
 
@@ -139,9 +133,7 @@ class HistoryHandlers:
             )
         )
         page = HistoryPage(read.key, records, search.following, first, last, late)
-        return build_response(
-            request, mark_as_local_read(page, node.lag_ms) if consistency == "local" else page
-        )
+        return build_response(request, context.mark_if_local(page, consistency))
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.

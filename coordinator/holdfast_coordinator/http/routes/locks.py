@@ -27,6 +27,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    parse_consistency,
     parse_query,
     read_body,
     read_body_without_query,
@@ -147,9 +148,7 @@ class LockHandlers:
 
     async def read_locks(self, request: web.Request) -> web.Response:
         """Respond with the lock or the page of locks selected by the request body."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         return await self._respond_with_locks(
             request, await read_body(request, bodies.decode_read), consistency
         )
@@ -206,9 +205,7 @@ class LockHandlers:
 
     async def read_closed_keys(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         body = await read_body(request, bodies.decode_closed)
         return await self._respond_with_closed_keys(request, body, consistency)
 

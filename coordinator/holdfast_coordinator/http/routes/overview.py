@@ -25,6 +25,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    parse_consistency,
     parse_query,
     read_body,
 )
@@ -70,9 +71,7 @@ class OverviewHandlers:
 
     async def list_top_locks(self, request: web.Request) -> web.Response:
         """Respond with the locks that have the most waiters or have been held longest."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_top)
         read = operations.read_top(body, context.limits.list_limit_max)
@@ -88,9 +87,7 @@ class OverviewHandlers:
 
     async def get_wait_chain(self, request: web.Request) -> web.Response:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         identity = get_identity(request)
         key = operations.explain(await read_body(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
@@ -109,9 +106,7 @@ class OverviewHandlers:
 
     async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""
-        consistency = queries.parse_consistency(
-            parse_query(request, queries.CONSISTENCY_PARAMETERS)
-        )
+        consistency = parse_consistency(request)
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_sessions)
         read = operations.read_sessions(body, context.limits.list_limit_max)

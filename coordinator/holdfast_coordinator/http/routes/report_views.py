@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from holdfast.protocol.views import ClusterView, MemberView
+from holdfast_coordinator.node.report import (
+    CertificateReport,
+    DiskSyncTimes,
+    NodeReport,
+    PeerReport,
+)
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
-    from holdfast_coordinator.node.report import NodeReport
     from holdfast_coordinator.node.types import ClusterStatus
 
 
@@ -21,33 +25,6 @@ class FormatLevelsView(msgspec.Struct, frozen=True):
     current: int
     min: int
     max: int
-
-
-class PeerView(msgspec.Struct, frozen=True):
-    """The connection state and software version of another cluster member."""
-
-    name: str
-    connected: bool
-    version: str | None
-    format_level_max: int | None
-
-
-class FsyncStatsView(msgspec.Struct, frozen=True):
-    """The count and latency of a node's disk syncs, in microseconds."""
-
-    count: int
-    median_us: int
-    p99_us: int
-    longest_us: int
-
-
-class CertificateView(msgspec.Struct, frozen=True):
-    """A configured TLS certificate with its expiry time, or the error from reading it."""
-
-    use: str
-    file: str
-    not_after_ms: int | None
-    error: str | None
 
 
 class StorageView(msgspec.Struct, frozen=True):
@@ -101,10 +78,10 @@ class NodeReportView(msgspec.Struct, frozen=True):
     clock_us: int
     boot: int
     stalls: int
-    peers: list[PeerView]
-    syncs: FsyncStatsView
+    peers: tuple[PeerReport, ...]
+    syncs: DiskSyncTimes
     storage: StorageView
-    certificates: list[CertificateView]
+    certificates: tuple[CertificateReport, ...]
     settings: dict[str, str]
     locks: LockCountsView
     limits: LimitsView
@@ -132,15 +109,15 @@ def build_node_report_view(
         clock_us=report.clock_us,
         boot=report.boot,
         stalls=vitals.stalls,
-        peers=[PeerView(**asdict(peer)) for peer in report.peers],
-        syncs=FsyncStatsView(**asdict(vitals.syncs)),
+        peers=report.peers,
+        syncs=vitals.syncs,
         storage=StorageView(
             storage.journal_bytes,
             storage.log_entries,
             storage.snapshot_index,
             vitals.disk_free_bytes,
         ),
-        certificates=[CertificateView(**asdict(each)) for each in vitals.certificates],
+        certificates=vitals.certificates,
         settings=dict(vitals.settings),
         locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
         limits=LimitsView(limits.done_max, limits.done_bytes_max),
