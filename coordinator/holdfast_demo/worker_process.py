@@ -10,7 +10,7 @@ import contextlib
 import signal
 import socket
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from holdfast_demo import link
@@ -24,20 +24,16 @@ EXIT_GRACE_SECONDS: Final = 5.0
 """Grace period for a worker to close its session and exit before it is killed."""
 
 
+@dataclass(eq=False, repr=False)
 class WorkerProcess:
     """A running worker subprocess and its two sockets."""
 
-    def __init__(
-        self,
-        name: str,
-        process: asyncio.subprocess.Process,
-        tasks: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-        gate: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-    ) -> None:
-        self.name = name
-        self._process = process
-        self._tasks = tasks
-        self._gate = gate
+    name: str
+    _process: asyncio.subprocess.Process
+    _tasks: tuple[asyncio.StreamReader, asyncio.StreamWriter]
+    _gate: tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+    def __post_init__(self) -> None:
         self.terminated = False
 
     @classmethod

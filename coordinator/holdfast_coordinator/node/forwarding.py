@@ -9,6 +9,7 @@ Operations submitted in one event loop iteration travel together, and renewals a
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -55,26 +56,21 @@ class UnreadableMessage(ValueError):
     """A peer's message could not be decoded as forwarded operations."""
 
 
+@dataclass(eq=False, repr=False)
 class OperationForwarder:
     """The component that sends a node's operations to the leader and, on the leader, receives them.
 
     `leader` is the current leader's name, if known.
     """
 
-    def __init__(
-        self,
-        name: str,
-        engine: EnginePort,
-        submissions: SubmissionTracker,
-        batcher: Batcher,
-        clock_ns: Callable[[], int],
-    ) -> None:
+    _name: str
+    _engine: EnginePort
+    _submissions: SubmissionTracker
+    _batcher: Batcher
+    _clock_ns: Callable[[], int]
+
+    def __post_init__(self) -> None:
         self.leader: str | None = None
-        self._name = name
-        self._engine = engine
-        self._submissions = submissions
-        self._batcher = batcher
-        self._clock_ns = clock_ns
         self._is_scheduled = False
         self._renewal_timer: asyncio.TimerHandle | None = None
         self._oldest_outstanding = (0, 0)

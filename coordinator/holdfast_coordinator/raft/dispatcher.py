@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.resources import EngineResources
@@ -13,20 +14,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.ports import Host
 
 
+@dataclass(eq=False, repr=False)
 class PeerEventDispatcher:
     """Receiver that forwards peer network events to the kernel and the host until the engine fails."""
 
-    def __init__(
-        self,
-        resources: EngineResources,
-        host: Host,
-        wake: Callable[[], None],
-        fail: Callable[[Exception], None],
-    ) -> None:
-        self._resources = resources
-        self._host = host
-        self._wake = wake
-        self._fail = fail
+    _resources: EngineResources
+    _host: Host
+    _wake: Callable[[], None]
+    _fail: Callable[[Exception], None]
 
     def on_connected(self, peer: str) -> None:
         """Report a new peer connection to the kernel and the host."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import random
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.config.certificates import (
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 
 
+@dataclass(eq=False, repr=False)
 class EngineResources:
     """Owner of an engine's files, sockets and Raft kernel.
 
@@ -51,17 +53,12 @@ class EngineResources:
     `close`. `fail` is the callback that stops the engine.
     """
 
-    def __init__(
-        self,
-        config: EngineConfig,
-        clock: Callable[[], float],
-        rng: random.Random,
-        fail: Callable[[Exception], None],
-    ) -> None:
-        self.config = config
-        self._clock = clock
-        self._rng = rng
-        self._fail = fail
+    config: EngineConfig
+    _clock: Callable[[], float]
+    _rng: random.Random
+    _fail: Callable[[Exception], None]
+
+    def __post_init__(self) -> None:
         self.directory: DataDirectory | None = None
         self.book: PeerRegistry | None = None
         self.journal: Journal | None = None

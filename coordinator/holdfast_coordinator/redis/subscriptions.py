@@ -7,6 +7,7 @@ rejected.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis.protocol import PushMessage
@@ -25,18 +26,15 @@ UNLOCKED: Final = b"0"
 """The message that Redisson publishes when it releases a lock."""
 
 
+@dataclass(eq=False, repr=False)
 class Subscriptions:
     """The channel subscriptions of one Redis connection; `send` writes a push message to its client."""
 
-    def __init__(
-        self,
-        notifier: ReleaseNotifier,
-        disconnected: asyncio.Future[None],
-        send: Callable[[PushMessage], object],
-    ) -> None:
-        self._notifier = notifier
-        self._disconnected = disconnected
-        self._send = send
+    _notifier: ReleaseNotifier
+    _disconnected: asyncio.Future[None]
+    _send: Callable[[PushMessage], object]
+
+    def __post_init__(self) -> None:
         self._keys: dict[bytes, str] = {}
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
 

@@ -20,6 +20,7 @@ import ipaddress
 import os
 import socket
 import struct
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
@@ -364,18 +365,15 @@ class HttpConnection(web.RequestHandler, AcceptedConnection):
             transport.abort()
 
 
+@dataclass(eq=False, repr=False)
 class ConnectionListener:
     """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
 
-    def __init__(
-        self,
-        connection_limiter: ConnectionLimiter,
-        protocol_factory: Callable[[], AcceptedConnection],
-        certificate: ServerCertificate | None,
-    ) -> None:
-        self._limiter = connection_limiter
-        self._protocol_factory = protocol_factory
-        self._certificate = certificate
+    _limiter: ConnectionLimiter
+    _protocol_factory: Callable[[], AcceptedConnection]
+    _certificate: ServerCertificate | None
+
+    def __post_init__(self) -> None:
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         self._is_closed = False

@@ -6,6 +6,7 @@ twice (D12, D13). A long entry may take several ticks (`ports.UNFINISHED`).
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core.messages import (
@@ -29,20 +30,14 @@ APPLY_PER_TICK_MAX = 1024
 """Maximum number of entries applied per tick, so that a node stays responsive during a long replay."""
 
 
+@dataclass(eq=False, repr=False)
 class EntryApplier:
     """Component that passes committed log entries to the state machine or the membership logic."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        admission: DirectoryAdmission,
-        membership: Membership,
-        replication: Replication,
-    ) -> None:
-        self._replica = replica
-        self._admission = admission
-        self._membership = membership
-        self._replication = replication
+    _replica: Replica
+    _admission: DirectoryAdmission
+    _membership: Membership
+    _replication: Replication
 
     def apply_committed(self) -> None:
         """Apply up to `APPLY_PER_TICK_MAX` committed log entries."""

@@ -6,6 +6,7 @@ pysyncobj receives only missing or conflicting entries (D2).
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
@@ -19,20 +20,16 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 
+@dataclass(eq=False, repr=False)
 class Follower:
     """Handler of the leader's appends and of the acknowledgements sent in response."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        election: Election,
-        admission: DirectoryAdmission,
-        membership: Membership,
-    ) -> None:
-        self._replica = replica
-        self._election = election
-        self._admission = admission
-        self._membership = membership
+    _replica: Replica
+    _election: Election
+    _admission: DirectoryAdmission
+    _membership: Membership
+
+    def __post_init__(self) -> None:
         self._append_stamp = 0
         """Timestamp of the append that is being acknowledged."""
         self._last_ack: tuple[str, Ack, float] = ("", Ack(-1, 1, True, False, 0), 0.0)
