@@ -16,16 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast import wire
-from holdfast.table import (
-    InvariantViolation,
-    Limits,
-    Machine,
-    SnapshotUnreadable,
-    begin_incarnation,
-    check_invariants,
-    incarnation_of,
-)
+from holdfast import table, wire
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
@@ -36,9 +27,11 @@ PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Connection timeout after which a node is assumed to be stopped."""
 
 _MAXIMUM_LIMIT_VALUES: Final[dict[str, Any]] = {
-    each.name: wire.INTEGER_MAX for each in dataclasses.fields(Limits) if type(each.default) is int
+    each.name: wire.INTEGER_MAX
+    for each in dataclasses.fields(table.Limits)
+    if type(each.default) is int
 }
-NO_LIMITS: Final = Limits(**_MAXIMUM_LIMIT_VALUES)
+NO_LIMITS: Final = table.Limits(**_MAXIMUM_LIMIT_VALUES)
 """Lock table limits at their maximum, for loading a backup whose original limits are unknown."""
 
 
@@ -72,7 +65,7 @@ def inspect_backup(path: Path) -> dict[str, Any]:
         "format": snapshots.FORMAT_VERSION,
         "bytes": snapshots.HEADER_BYTES + header.info.length,
         "sha256": header.info.digest.hex(),
-        "incarnation": incarnation_of(machine),
+        "incarnation": table.incarnation_of(machine),
         **dataclasses.asdict(machine.counts()),
     }
 
@@ -93,7 +86,7 @@ def restore(
     _load_state_machine(path, payload, NO_LIMITS)
     machine = _load_state_machine(path, payload, config.machine_limits)
     _check_incarnation(path, config, machine)
-    begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
+    table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
     _check_state(path, machine)
     return _write_data_directories(
         config, nodes, data_dir, machine, header.info.index, header.info.term
@@ -109,8 +102,8 @@ def restore_without_backup(
             f"{config.file}: $.incarnation is 0; set it above every value used before, on every machine. (A cluster that "
             "never ran needs no restore: holdfast serve --bootstrap)"
         )
-    machine = Machine(config.machine_limits)
-    begin_incarnation(machine, config.incarnation, keep_holds=False)
+    machine = table.Machine(config.machine_limits)
+    table.begin_incarnation(machine, config.incarnation, keep_holds=False)
     return _write_data_directories(config, nodes, data_dir, machine, 1, 1)
 
 
@@ -118,7 +111,7 @@ def _write_data_directories(
     config: ClusterConfig,
     nodes: tuple[str, ...],
     data_dir: Path | None,
-    machine: Machine,
+    machine: table.Machine,
     index: int,
     term: int,
 ) -> RestoreResult:
@@ -182,26 +175,26 @@ def _read_backup(path: Path) -> tuple[snapshots.SnapshotHeader, bytes]:
         raise BackupError(f"{path}: {error}") from error
 
 
-def _load_state_machine(path: Path, payload: bytes, limits: Limits) -> Machine:
+def _load_state_machine(path: Path, payload: bytes, limits: table.Limits) -> table.Machine:
     try:
-        machine = Machine.restore(payload, limits)
-    except SnapshotUnreadable as error:
+        machine = table.Machine.restore(payload, limits)
+    except table.SnapshotUnreadable as error:
         raise BackupError(f"{path}: {error}") from error
     _check_state(path, machine)
     return machine
 
 
-def _check_state(path: Path, machine: Machine) -> None:
+def _check_state(path: Path, machine: table.Machine) -> None:
     try:
-        check_invariants(machine)
-    except InvariantViolation as violation:
+        table.check_invariants(machine)
+    except table.InvariantViolation as violation:
         raise BackupError(
             f"{path}: the backup's state is inconsistent, or does not fit the limits of cluster.yml: {violation}"
         ) from violation
 
 
-def _check_incarnation(path: Path, config: ClusterConfig, machine: Machine) -> None:
-    before = incarnation_of(machine)
+def _check_incarnation(path: Path, config: ClusterConfig, machine: table.Machine) -> None:
+    before = table.incarnation_of(machine)
     if config.incarnation > before:
         return
     raise BackupError(

@@ -15,13 +15,7 @@ import msgspec
 
 from holdfast.table import decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast_coordinator.raft.core.messages import (
-    ENTRY_ADMIT,
-    ENTRY_APPLICATION,
-    ENTRY_NO_OP,
-    MessageError,
-    parse_admission,
-)
+from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage.verification import inspect_journal
 
@@ -63,15 +57,15 @@ def dump(path: Path, first: int | None = None, last: int | None = None) -> Itera
 def _describe_entry(entry: tuple[bytes, int, int]) -> dict[str, Any]:
     command, index, term = entry
     described: dict[str, Any] = {"index": index, "term": term, "bytes": len(command)}
-    if command == ENTRY_NO_OP:
+    if command == messages.ENTRY_NO_OP:
         return described | {"type": "leader began"}
-    if command[:1] == ENTRY_ADMIT:
+    if command[:1] == messages.ENTRY_ADMIT:
         try:
-            node, directory = parse_admission(command)
-        except MessageError:
+            node, directory = messages.parse_admission(command)
+        except messages.MessageError:
             return described | {"type": "unknown"}
         return described | {"type": "node replaced", "node": node, "directory": directory}
-    batch = decode_entry(command[1:]) if command[:1] == ENTRY_APPLICATION else EMPTY_ENTRY
+    batch = decode_entry(command[1:]) if command[:1] == messages.ENTRY_APPLICATION else EMPTY_ENTRY
     if batch is EMPTY_ENTRY:
         return described | {"type": "unknown"}
     operations = [

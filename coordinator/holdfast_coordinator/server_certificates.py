@@ -11,20 +11,7 @@ import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.config.certificates import (
-    TLS_PROTOCOLS,
-    CertificateError,
-    CertificateReloader,
-    add_ca,
-    check_private_key,
-    describe_ssl_error,
-    handshake_in_memory,
-    key_warnings,
-    load_chain,
-    read_pem,
-    strict_verification_warnings,
-    subject_alt_names,
-)
+from holdfast_coordinator.config import certificates
 from holdfast_coordinator.config.certificates import HttpsCertificateFiles as HttpsCertificateFiles
 
 if TYPE_CHECKING:
@@ -33,25 +20,27 @@ if TYPE_CHECKING:
 
 def load_server_context(files: HttpsCertificateFiles) -> ssl.SSLContext:
     """Create the server's TLS context and test it with a handshake, or raise `CertificateError`."""
-    text = read_pem("certificate", files.certificate)
-    check_private_key(files.key)
+    text = certificates.read_pem("certificate", files.certificate)
+    certificates.check_private_key(files.key)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     if files.ca is not None:
-        add_ca(context, "ca", files.ca, read_pem("ca", files.ca))
+        certificates.add_ca(context, "ca", files.ca, certificates.read_pem("ca", files.ca))
         context.verify_mode = (
             ssl.CERT_REQUIRED if files.requires_client_certificate else ssl.CERT_OPTIONAL
         )
-    add_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text)
-    load_chain(context, files.certificate, files.key)
+    certificates.add_ca(
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text
+    )
+    certificates.load_chain(context, files.certificate, files.key)
     _test_handshake(files, text)
     return context
 
 
 def server_names(files: HttpsCertificateFiles) -> frozenset[str]:
     """Return the DNS names and IP addresses that the server certificate covers, or raise `CertificateError`."""
-    return _test_handshake(files, read_pem("certificate", files.certificate))
+    return _test_handshake(files, certificates.read_pem("certificate", files.certificate))
 
 
 def find_certificate_warnings(
@@ -62,10 +51,10 @@ def find_certificate_warnings(
     Call after `load_server_context`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
     may have signed the certificate.
     """
-    found = key_warnings(files.key)
-    known = [read_pem("ca", path) for path in authorities]
-    known.append(read_pem("certificate", files.certificate))
-    found += strict_verification_warnings(files.certificate, files.key, known)
+    found = certificates.key_warnings(files.key)
+    known = [certificates.read_pem("ca", path) for path in authorities]
+    known.append(certificates.read_pem("certificate", files.certificate))
+    found += certificates.strict_verification_warnings(files.certificate, files.key, known)
     names, host = server_names(files), host.lower()
     wildcard = f"*.{host.partition('.')[2]}"
     if host not in names and wildcard not in names:
@@ -77,7 +66,7 @@ def find_certificate_warnings(
     return found
 
 
-class ServerCertificate(CertificateReloader[ssl.SSLContext]):
+class ServerCertificate(certificates.CertificateReloader[ssl.SSLContext]):
     """The server's TLS context, reloaded for new connections when its files change."""
 
     def __init__(self, files: HttpsCertificateFiles, node: str) -> None:
@@ -90,22 +79,24 @@ def _test_handshake(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
 
     The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.
     """
-    acceptor_context, dialer_context = (ssl.SSLContext(side) for side in TLS_PROTOCOLS)
-    load_chain(acceptor_context, files.certificate, files.key)
+    acceptor_context, dialer_context = (ssl.SSLContext(side) for side in certificates.TLS_PROTOCOLS)
+    certificates.load_chain(acceptor_context, files.certificate, files.key)
     dialer_context.check_hostname = False
     dialer_context.verify_mode = ssl.CERT_REQUIRED
     dialer_context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
-    add_ca(dialer_context, "certificate", files.certificate, text)
+    certificates.add_ca(dialer_context, "certificate", files.certificate, text)
     try:
-        dialer, _ = handshake_in_memory(dialer_context, acceptor_context)
+        dialer, _ = certificates.handshake_in_memory(dialer_context, acceptor_context)
     except ssl.SSLCertVerificationError as error:
         detail = (
             f"would be rejected by every client: {error.verify_message}. The certificate must be currently valid by this "
             "machine's clock and allow serverAuth"
         )
-        raise CertificateError("certificate", files.certificate, detail) from None
+        raise certificates.CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:
-        detail = f"cannot be used: {describe_ssl_error(error)}"
-        raise CertificateError("certificate", files.certificate, detail) from None
+        detail = f"cannot be used: {certificates.describe_ssl_error(error)}"
+        raise certificates.CertificateError("certificate", files.certificate, detail) from None
     shown = dialer.getpeercert()
-    return subject_alt_names(shown) | subject_alt_names(shown, "IP Address")
+    return certificates.subject_alt_names(shown) | certificates.subject_alt_names(
+        shown, "IP Address"
+    )

@@ -13,16 +13,9 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.fencing import Stale
-from holdfast_demo import handler, link, unsafe_handler
+from holdfast_demo import handler, injection, link, unsafe_handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import Step
-from holdfast_demo.injection import (
-    DeliveryTrace,
-    FaultInjector,
-    InjectedError,
-    InstrumentedLedger,
-    InstrumentedProvider,
-)
 from holdfast_demo.link import DeliveryReport, Outcome
 from holdfast_demo.message_store import Message
 from holdfast_demo.provider import Declined, LookupFailed
@@ -35,7 +28,7 @@ if TYPE_CHECKING:
 
 _RETRYABLE: Final = (
     asyncio.CancelledError,
-    InjectedError,
+    injection.InjectedError,
     NoResponse,
     OperationalError,
     holdfast.HoldfastError,
@@ -48,11 +41,11 @@ class Worker:
     def __init__(
         self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
     ) -> None:
-        self._injector = FaultInjector(gate)
-        provider = InstrumentedProvider(
+        self._injector = injection.FaultInjector(gate)
+        provider = injection.InstrumentedProvider(
             settings.provider, settings.provider_timeout_seconds, self._injector
         )
-        ledger = cast("AsyncLedger", InstrumentedLedger(books, self._injector))
+        ledger = cast("AsyncLedger", injection.InstrumentedLedger(books, self._injector))
         create = (
             unsafe_handler.create_handlers if settings.without_once else handler.create_handlers
         )
@@ -60,7 +53,7 @@ class Worker:
 
     async def process(self, delivery: int, message: Message) -> DeliveryReport:
         """Run the handler of a message in a task of its own, and return the outcome."""
-        trace = self._injector.trace = DeliveryTrace(delivery)
+        trace = self._injector.trace = injection.DeliveryTrace(delivery)
         task = asyncio.create_task(self._handle(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
@@ -86,7 +79,7 @@ class Worker:
             await self._injector.reach_step(Step.BEFORE_ACK)
 
 
-def _outcome_of(task: asyncio.Task[None], trace: DeliveryTrace) -> tuple[Outcome, str]:
+def _outcome_of(task: asyncio.Task[None], trace: injection.DeliveryTrace) -> tuple[Outcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
         task.result()

@@ -11,13 +11,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast import wire
-from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import (
-    FAILOVER_CODES,
-    AdminRequestError,
-    open_http_session,
-    post_to_cluster,
-)
+from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.wire import Code
 from holdfast_coordinator.cli.replacement import NodeAddresses, PollTimer
@@ -153,7 +147,7 @@ def _check_address_conflicts(
                 )
 
 
-RETRYABLE_CODES: Final = FAILOVER_CODES | {Code.UNKNOWN_OUTCOME, None}
+RETRYABLE_CODES: Final = admin_api.FAILOVER_CODES | {Code.UNKNOWN_OUTCOME, None}
 """Error codes after which a membership change is retried; None stands for no response."""
 
 
@@ -190,8 +184,8 @@ class HttpMembershipApi(PollTimer):
 
     async def _post_change(self, action: str, body: dict[str, Any]) -> str | None:
         try:
-            await post_to_cluster(self._http, self._urls, f"members/{action}", body)
-        except AdminRequestError as refused:
+            await admin_api.post_to_cluster(self._http, self._urls, f"members/{action}", body)
+        except admin_api.AdminRequestError as refused:
             if refused.code not in RETRYABLE_CODES:
                 raise
             return str(refused)
@@ -216,7 +210,9 @@ async def fetch_leader_view(
         except (aiohttp.ClientError, TimeoutError, ValueError):
             continue
         if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise AdminRequestError(str(view.get("detail", response.reason)), exit_codes.FAILED)
+            raise admin_api.AdminRequestError(
+                str(view.get("detail", response.reason)), exit_codes.FAILED
+            )
         if response.status != HTTPStatus.OK or view["leader"] is None:
             continue
         if view["leader"] == view["node"]:
@@ -236,9 +232,9 @@ async def reconcile_over_http(
     removes: bool,
 ) -> list[str]:
     """Make the membership of the running cluster at `urls` match `wanted`, or raise `MembershipChangeError`."""
-    async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
+    async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
             api = HttpMembershipApi(http, urls, wait_seconds)
             return await reconcile_members(cluster, wanted, api, report_progress, removes=removes)
-        except AdminRequestError as refused:
+        except admin_api.AdminRequestError as refused:
             raise MembershipChangeError(str(refused)) from None

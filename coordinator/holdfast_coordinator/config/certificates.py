@@ -17,9 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from holdfast.reading import pem_files
 from holdfast.reading.pem_files import PemError
-from holdfast.reading.pem_files import (
-    describe_ssl_error as describe_ssl_error,  # for `server_certificates`
-)
+from holdfast.reading.pem_files import describe_ssl_error as describe_ssl_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

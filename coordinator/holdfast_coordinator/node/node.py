@@ -23,14 +23,11 @@ import structlog
 from holdfast._version import __version__
 from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek_format_level
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import (
-    MEMBERSHIP_CHANGES_LEVEL,
-    SUPPORTED_LEVELS,
-    required_level,
-)
+from holdfast.table.levels import MEMBERSHIP_CHANGES_LEVEL, SUPPORTED_LEVELS, required_level
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
+from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, AppliedTable
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, no_wall_clock
@@ -38,11 +35,6 @@ from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableM
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.orphans import OrphanCleaner
-from holdfast_coordinator.node.peer_levels import (
-    FormatLevelTracker,
-    InvalidVersionReport,
-    is_version_report,
-)
 from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from holdfast_coordinator.node.types import (
@@ -123,7 +115,7 @@ class Node:
         self._limits = limits
         self._cluster = cluster
         self._session_ref_key = hashlib.blake2b(session_ref_key, digest_size=32).digest()
-        self._levels = FormatLevelTracker(name, members, levels, __version__)
+        self._levels = peer_levels.FormatLevelTracker(name, members, levels, __version__)
         self._members = MembershipView(name, members, addresses, self._levels)
         self._submissions = SubmissionTracker()
         self._admission = AdmissionController()
@@ -456,11 +448,11 @@ class Node:
         A node that is not the leader drops the operations, and the peer resends them to the next leader.
         """
         try:
-            if is_version_report(payload):
+            if peer_levels.is_version_report(payload):
                 self._on_version_report(peer, payload)
             elif self.engine.is_leader:
                 self._forwarding.receive(peer, payload)
-        except (InvalidVersionReport, UnreadableMessage):
+        except (peer_levels.InvalidVersionReport, UnreadableMessage):
             self.rejected_messages += 1
             log.warning("peer_message_rejected", peer=peer)
 

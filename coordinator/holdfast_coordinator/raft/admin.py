@@ -10,22 +10,13 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.core.messages import (
-    AdmitDirectoryRequest,
-    LeadershipTransferRequest,
-    MemberChangeRequest,
-)
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotHeader,
-    SnapshotInfo,
-    SnapshotReader,
-    encode_header,
-)
+from holdfast_coordinator.raft.snapshot import snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -72,7 +63,7 @@ class AdminCommands:
         """
         kernel, leader = self._require_leader("step down")
         if not kernel.is_leader:
-            self._send_to_leader(leader, LeadershipTransferRequest(kernel.term))
+            self._send_to_leader(leader, messages.LeadershipTransferRequest(kernel.term))
         elif not kernel.transfer_leadership():
             raise AdminRefused("conflict", "cannot step down: no other voter is connected")
         self._scheduler.wake()
@@ -120,7 +111,7 @@ class AdminCommands:
         if not is_proposed:
             if kernel.is_leader:
                 raise AdminRefused("conflict", "a membership change is in progress; retry shortly")
-            self._send_to_leader(leader, AdmitDirectoryRequest(name, directory))
+            self._send_to_leader(leader, messages.AdmitDirectoryRequest(name, directory))
         self._scheduler.wake()
 
         def is_admitted() -> bool:
@@ -168,12 +159,12 @@ class AdminCommands:
                 f"timed out waiting for {member.name} to be {outcome}; check the member list, then retry",
             )
 
-    async def take_snapshot(self) -> SnapshotInfo | None:
+    async def take_snapshot(self) -> snapshots.SnapshotInfo | None:
         """Take a snapshot now, and return its description, or None if no snapshot was taken."""
         compactor = self._resources.compactor
         return None if compactor is None else await compactor.take_snapshot_now()
 
-    async def open_backup(self) -> tuple[bytes, SnapshotReader]:
+    async def open_backup(self) -> tuple[bytes, snapshots.SnapshotReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
         resources, kernel = self._resources, self._scheduler.running_kernel
         store, journal = resources.snapshots, resources.journal
@@ -190,8 +181,8 @@ class AdminCommands:
         if (info := store.newest) is None or info.index < applied:
             detail = f"{self._node} could not take a snapshot; check its log, or try another node"
             raise AdminRefused("conflict", detail)
-        header = SnapshotHeader(info, resources.config.cluster, installed=False)
-        return encode_header(header), store.open(info)
+        header = snapshots.SnapshotHeader(info, resources.config.cluster, installed=False)
+        return snapshots.encode_header(header), store.open(info)
 
     async def _forward_change(
         self, kernel: Kernel, leader: str, member: Member, *, adds: bool
@@ -199,7 +190,7 @@ class AdminCommands:
         """Send a membership change to the leader, and wait until the leader appends or refuses it."""
         self._request_number += 1
         number, responses = self._request_number, kernel.change_responses
-        self._send_to_leader(leader, MemberChangeRequest(number, adds, member))
+        self._send_to_leader(leader, messages.MemberChangeRequest(number, adds, member))
         responses[number] = None
         try:
             await self._wait_until(lambda: responses[number] is not None, COMMIT_TIMEOUT_SECONDS)

@@ -30,13 +30,8 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotInfo,
-    SnapshotReader,
-)
-from holdfast_coordinator.raft.transport.peer_connection import (
-    SEND_BUFFER_HIGH_BYTES,
-)
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotReader
+from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,14 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.config.certificates import (
-    CertificateFiles,
-)
+from holdfast_coordinator.config.certificates import CertificateFiles
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.membership.peers import (
-    DIGEST_BYTES,
-)
+from holdfast_coordinator.raft.membership.peers import DIGEST_BYTES
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.transport.frames import NAME_BYTES_MAX
 

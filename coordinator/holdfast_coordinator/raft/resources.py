@@ -8,31 +8,19 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.config.certificates import (
-    CertificateError,
-    PeerCertificates,
-)
+from holdfast_coordinator.config.certificates import CertificateError, PeerCertificates
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership import peers
 from holdfast_coordinator.raft.membership.directory_gate import DirectoryGate
-from holdfast_coordinator.raft.membership.peers import (
-    NEW_DIRECTORY,
-    NEWCOMER,
-    PeerRegistry,
-    explain_refusal,
-)
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotStore,
-)
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.transport.peer_connection import (
-    TransportConfig,
-)
+from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
 if TYPE_CHECKING:
@@ -60,7 +48,7 @@ class EngineResources:
 
     def __post_init__(self) -> None:
         self.directory: DataDirectory | None = None
-        self.book: PeerRegistry | None = None
+        self.book: peers.PeerRegistry | None = None
         self.journal: Journal | None = None
         self.snapshots: SnapshotStore | None = None
         self.kernel: Kernel | None = None
@@ -137,9 +125,9 @@ class EngineResources:
         if directory is not None:
             directory.close()
 
-    def _open_peer_registry(self, directory: DataDirectory) -> PeerRegistry:
+    def _open_peer_registry(self, directory: DataDirectory) -> peers.PeerRegistry:
         config = self.config
-        registry = PeerRegistry.open(
+        registry = peers.PeerRegistry.open(
             directory.files,
             node=config.node,
             directory=directory.id,
@@ -147,11 +135,11 @@ class EngineResources:
             limits=config.limits_digest,
             bootstrap=config.bootstrap,
         )
-        if registry.build_introduction().state == NEWCOMER:
+        if registry.build_introduction().state == peers.NEWCOMER:
             log.warning(
                 "data directory %s is new: %s",
                 config.data_dir,
-                explain_refusal(config.node, NEW_DIRECTORY),
+                peers.explain_refusal(config.node, peers.NEW_DIRECTORY),
             )
         return registry
 
@@ -188,7 +176,7 @@ class EngineResources:
 
     def _create_network(
         self,
-        registry: PeerRegistry,
+        registry: peers.PeerRegistry,
         receiver: NetworkListener,
         new_nonce: Callable[[int], bytes],
     ) -> PeerNetwork:

@@ -14,14 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 import structlog
 
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.redis.commands import (
-    COMMANDS,
-    execute_command,
-    format_argument,
-    parse_integer,
-    release_if_owner,
-    require_argument_count,
-)
+from holdfast_coordinator.redis import commands
 from holdfast_coordinator.redis.handshake import HANDSHAKE_COMMANDS, ClientHandshake
 from holdfast_coordinator.redis.protocol import (
     NULL_ARRAY,
@@ -146,9 +139,9 @@ class CommandDispatcher:
         request = RequestReader().parse_single(call.data)
         assert request is not None  # noqa: S101 - the fast path has already parsed these bytes
         if type(call.operation) is Acquire:
-            retry: Request = partial(execute_command, arguments=request)
+            retry: Request = partial(commands.execute_command, arguments=request)
         else:
-            retry = partial(release_if_owner, name=request[3], text=request[4])
+            retry = partial(commands.release_if_owner, name=request[3], text=request[4])
         self._command = request[0]
         self.current_request = run = PendingRequest(
             self._requests, call.caller, retry, self._respond, self._respond_with_error
@@ -166,7 +159,7 @@ class CommandDispatcher:
             return handler(self, request[1:])
         if name in HANDSHAKE_COMMANDS:
             return self.handshake.handle_command(name, request[1:])
-        return self._start_request(partial(execute_command, arguments=request))
+        return self._start_request(partial(commands.execute_command, arguments=request))
 
     def _start_request(
         self, request: Request, done: ReplyCallback | None = None
@@ -191,8 +184,8 @@ class CommandDispatcher:
             "request_failed",
             error=type(error).__name__,
             traceback="".join(lines),
-            command=format_argument(self._command)
-            if self._command.upper() in COMMANDS
+            command=commands.format_argument(self._command)
+            if self._command.upper() in commands.COMMANDS
             else "other",
         )
         return ErrorReply(
@@ -210,7 +203,7 @@ class CommandDispatcher:
 
     def _wait_for_signal(self, arguments: list[bytes]) -> DeferredResponse:
         """Handle `BLPOP lock-signal:NAME seconds` by waiting for the lock to be free; 0 means no timeout."""
-        signal, seconds = require_argument_count(arguments, 2, "blpop")
+        signal, seconds = commands.require_argument_count(arguments, 2, "blpop")
         lock = lock_of_signal(signal)
         if lock is None:
             raise CommandError(
@@ -248,7 +241,7 @@ class CommandDispatcher:
 
     def _start_script(self, arguments: list[bytes], digest: bytes) -> DeferredResponse:
         script = self._scripts.find(digest)
-        count = parse_integer(arguments[1])
+        count = commands.parse_integer(arguments[1])
         if not 0 <= count <= len(arguments) - 2:
             raise CommandError(
                 "ERR Number of keys can't be greater than number of args, or negative"
@@ -266,7 +259,7 @@ class CommandDispatcher:
             case b"FLUSH", _:
                 self._scripts.flush()
                 return OK
-        raise CommandError(f"ERR SCRIPT {format_argument(option)} is not supported here")
+        raise CommandError(f"ERR SCRIPT {commands.format_argument(option)} is not supported here")
 
     # -- transactions ------------------------------------------------------------------------------------------------------
 
@@ -296,9 +289,9 @@ class CommandDispatcher:
         return OK
 
     def _queue_command(self, queued: list[list[bytes]], request: list[bytes]) -> Reply:
-        if request[0].upper() not in COMMANDS:
+        if request[0].upper() not in commands.COMMANDS:
             raise CommandError(
-                f"ERR '{format_argument(request[0])}' cannot be used in a transaction here"
+                f"ERR '{commands.format_argument(request[0])}' cannot be used in a transaction here"
             )
         if len(queued) >= TRANSACTION_COMMANDS_MAX:
             raise CommandError(
@@ -324,7 +317,7 @@ class CommandDispatcher:
         def transaction(view: KeyspaceView) -> Reply:
             if any(_key_version(view, name) != before for name, before in watched.items()):
                 return NULL_ARRAY
-            return [execute_command(view, request) for request in queued]
+            return [commands.execute_command(view, request) for request in queued]
 
         return self._start_request(transaction)
 

@@ -11,12 +11,7 @@ from holdfast import wire
 from holdfast._version import __version__
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry, Right
 from holdfast_coordinator.http.auth.authentication import find_identity
-from holdfast_coordinator.redis.commands import (
-    COMMANDS,
-    format_argument,
-    parse_integer,
-    require_argument_count,
-)
+from holdfast_coordinator.redis import commands
 from holdfast_coordinator.redis.protocol import OK
 from holdfast_coordinator.redis.view import Caller, CommandError
 
@@ -128,11 +123,11 @@ class ClientHandshake:
         self.identity = identity
 
     def _handle_echo(self, arguments: list[bytes]) -> Reply:
-        return require_argument_count(arguments, 1, "echo")[0]
+        return commands.require_argument_count(arguments, 1, "echo")[0]
 
     def _handle_select(self, arguments: list[bytes]) -> Reply:
         """Accept SELECT for any database number; all databases share one lock table."""
-        if parse_integer(require_argument_count(arguments, 1, "select")[0]) < 0:
+        if commands.parse_integer(commands.require_argument_count(arguments, 1, "select")[0]) < 0:
             raise CommandError("ERR DB index is out of range")
         return OK
 
@@ -169,12 +164,12 @@ class ClientHandshake:
                 return OK
             case b"NO-EVICT" | b"NO-TOUCH", [_]:
                 return OK
-        raise CommandError(f"ERR CLIENT {format_argument(option)} is not supported here")
+        raise CommandError(f"ERR CLIENT {commands.format_argument(option)} is not supported here")
 
     def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         if option == b"COUNT":
-            return len(COMMANDS) + len(HANDSHAKE_COMMANDS)
+            return len(commands.COMMANDS) + len(HANDSHAKE_COMMANDS)
         return {} if option == b"DOCS" else []
 
     def _handle_config(self, arguments: list[bytes]) -> Reply:
@@ -184,7 +179,7 @@ class ClientHandshake:
 
     def _handle_wait(self, arguments: list[bytes]) -> Reply:
         """Handle WAIT by returning the number of followers in a quorum, which every write has already reached."""
-        require_argument_count(arguments, 2, "wait")
+        commands.require_argument_count(arguments, 2, "wait")
         return self._node_count // 2
 
 

@@ -14,13 +14,8 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast_coordinator.redis.commands import execute_command, release_if_owner
+from holdfast_coordinator.redis.lua import syntax
 from holdfast_coordinator.redis.lua.library import LIBRARY_NAMES, build_library
-from holdfast_coordinator.redis.lua.syntax import (
-    Script,
-    compile_script,
-    normalize_tokens,
-    run_compiled,
-)
 from holdfast_coordinator.redis.lua.values import LuaError, StepBudget, Table, Value, coerce_string
 from holdfast_coordinator.redis.protocol import ErrorReply, NullArray, Reply, StatusReply
 from holdfast_coordinator.redis.view import CommandError
@@ -51,13 +46,13 @@ RELEASE_SCRIPTS: Final = (
 )
 """The standard lock release scripts, from the Redis documentation and from redis-py."""
 
-_RELEASE_TOKENS: Final = frozenset({normalize_tokens(each) for each in RELEASE_SCRIPTS})
+_RELEASE_TOKENS: Final = frozenset({syntax.normalize_tokens(each) for each in RELEASE_SCRIPTS})
 
 
 class CachedScript(NamedTuple):
     """A compiled Lua script in the script cache."""
 
-    script: Script
+    script: syntax.Script
     is_release: bool
     """Whether the script is one of the standard lock release scripts."""
 
@@ -78,7 +73,8 @@ class ScriptCache:
                 )
             try:
                 self._cache[digest] = CachedScript(
-                    compile_script(script), normalize_tokens(script) in _RELEASE_TOKENS
+                    syntax.compile_script(script),
+                    syntax.normalize_tokens(script) in _RELEASE_TOKENS,
                 )
             except LuaError as error:
                 raise CommandError(f"ERR Error compiling script: {error}") from None
@@ -121,7 +117,7 @@ def run_script(
 
 
 def interpret_script(
-    script: Script, view: KeyspaceView, keys: list[bytes], arguments: list[bytes]
+    script: syntax.Script, view: KeyspaceView, keys: list[bytes], arguments: list[bytes]
 ) -> Reply:
     """Interpret a Lua script against `view`; after a `CommandError` its writes are discarded."""
     budget = StepBudget()
@@ -152,7 +148,7 @@ def interpret_script(
     global_values = {} if script.names.isdisjoint(LIBRARY_NAMES) else build_library(budget)
     global_values |= {"redis": redis, "KEYS": Table([*keys]), "ARGV": Table([*arguments])}
     try:
-        return _to_reply(run_compiled(script, global_values, budget), 0)
+        return _to_reply(syntax.run_compiled(script, global_values, budget), 0)
     except LuaError as error:
         message = error.value.get(b"err") if isinstance(error.value, Table) else None
         if isinstance(message, bytes):

@@ -7,12 +7,8 @@ import itertools
 import os
 from typing import TYPE_CHECKING, Final
 
+from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
-from holdfast_coordinator.http.server.connections import (
-    AcceptedConnection,
-    ConnectionListener,
-    normalize_peer_address,
-)
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.handshake import ClientHandshake
 from holdfast_coordinator.redis.lease_renewal import run_renewal_loop
@@ -54,14 +50,14 @@ class RedisServer:
         self._client_ids = itertools.count(1)
         self._streams: set[RedisStream] = set()
         self._renewal_task = asyncio.create_task(run_renewal_loop(context.node, ttl_ms_max))
-        self._listener: ConnectionListener | None = None
+        self._listener: connections.ConnectionListener | None = None
         self.port = 0
 
     async def open(
         self, http: HttpServer, host: str, port: int, certificate: ServerCertificate | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
-        self._listener = ConnectionListener(
+        self._listener = connections.ConnectionListener(
             http.connection_limiter, self._create_stream, certificate
         )
         await self._listener.open(host, port, BACKLOG)
@@ -77,14 +73,14 @@ class RedisServer:
         self._renewal_task.cancel()
         await asyncio.gather(self._renewal_task, return_exceptions=True)
 
-    def _create_stream(self) -> AcceptedConnection:
+    def _create_stream(self) -> connections.AcceptedConnection:
         return RedisStream(self._create_dispatcher, self._context.batcher)
 
     def _create_dispatcher(self, stream: RedisStream) -> CommandDispatcher:
         self._streams.add(stream)
         stream.disconnected.add_done_callback(lambda _: self._streams.discard(stream))
         certificate = stream.transport.get_extra_info("peercert")
-        peer = normalize_peer_address(stream.transport.get_extra_info("peername"))
+        peer = connections.normalize_peer_address(stream.transport.get_extra_info("peername"))
         number = next(self._client_ids)
         return CommandDispatcher(
             self._context,

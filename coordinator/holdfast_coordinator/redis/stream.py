@@ -14,16 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.protocol.wrong_port import wrong_port_response
 from holdfast_coordinator.http.server.connections import AcceptedConnection
+from holdfast_coordinator.redis import protocol
 from holdfast_coordinator.redis.fast_path import FAST_PATH_BYTES_MAX, FAST_PATH_PREFIXES
-from holdfast_coordinator.redis.protocol import (
-    ErrorReply,
-    ProtocolError,
-    RequestReader,
-    RequestTooLarge,
-    Response,
-    UnexpectedHttpRequest,
-    encode_reply,
-)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +50,7 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         self._create_dispatcher = create_dispatcher
         self._batcher = batcher
         self._dispatcher = cast("CommandDispatcher", None)
-        self._reader = RequestReader()
+        self._reader = protocol.RequestReader()
         self._is_busy = False
         """Whether a request is in progress."""
         self._has_backlog = False
@@ -140,7 +132,7 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         self._reader.feed(data)
         self._process_buffer()
 
-    def respond(self, response: Response) -> None:
+    def respond(self, response: protocol.Response) -> None:
         """Send the response to the current request and schedule the next request."""
         self._is_busy = False
         self.send(response)
@@ -155,10 +147,12 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         """Enable the fast path on an idle connection, if its client is eligible."""
         self._caller = None if self._is_write_paused else self._dispatcher.fast_path_caller
 
-    def send(self, response: Response) -> None:
+    def send(self, response: protocol.Response) -> None:
         """Write a message without completing the current request, such as a subscription message."""
         if not self.disconnected.done():
-            self.transport.write(encode_reply(response, self._dispatcher.handshake.version))
+            self.transport.write(
+                protocol.encode_reply(response, self._dispatcher.handshake.version)
+            )
 
     def _process_buffer(self) -> None:
         """Process buffered requests until one has to wait or the write buffer is full."""
@@ -193,16 +187,16 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
             return False
         try:
             request = self._reader.next()
-        except RequestTooLarge:
+        except protocol.RequestTooLarge:
             detail = "the request is larger than the size limit of this port and was not run"
-            self.send(ErrorReply(f"ERR {detail}"))
+            self.send(protocol.ErrorReply(f"ERR {detail}"))
             return True
-        except UnexpectedHttpRequest:
+        except protocol.UnexpectedHttpRequest:
             self.transport.write(wrong_port_response("clients of Redis"))
             self._dispatcher.has_quit = True
             return False
-        except ProtocolError as error:
-            self.send(ErrorReply(f"ERR {error}"))
+        except protocol.ProtocolError as error:
+            self.send(protocol.ErrorReply(f"ERR {error}"))
             self._dispatcher.has_quit = True
             return False
         if request is None:

@@ -10,13 +10,7 @@ from typing import IO, Any, Final
 import click
 
 from holdfast import wire
-from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import (
-    describe_request_error,
-    exit_code_for_error,
-    open_http_session,
-    parse_node_urls,
-)
+from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import fail_on
@@ -109,10 +103,10 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
     import aiohttp
 
     message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
-    async with open_http_session(
+    async with admin_api.open_http_session(
         None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
     ) as http:
-        for endpoint in parse_node_urls(endpoints):
+        for endpoint in admin_api.parse_node_urls(endpoints):
             url = f"{endpoint}{wire.API_PREFIX}/cluster/backup"
             try:
                 async with http.post(url) as response:
@@ -124,11 +118,11 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
                     message = str(
                         problem.get("detail", f"{endpoint} returned HTTP {response.status}")
                     )
-                    exit_code = exit_code_for_error(problem.get("code"))
+                    exit_code = admin_api.exit_code_for_error(problem.get("code"))
             except (aiohttp.ClientError, TimeoutError, ValueError) as error:
                 out.seek(0)
                 out.truncate()
-                message = describe_request_error(endpoint, error)
+                message = admin_api.describe_request_error(endpoint, error)
                 exit_code = exit_codes.UNREACHABLE
     fail(message, exit_code)
 

@@ -12,13 +12,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import (
-    AdminRequestError,
-    open_http_session,
-    parse_node_urls,
-    post_or_exit,
-)
+from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS, endpoints_option
 from holdfast.cli.errors import fail_on
 from holdfast.cli.options import json_option, wait_option
@@ -30,13 +24,8 @@ from holdfast.cli.output import (
     print_line,
     print_notice,
 )
+from holdfast_coordinator.cli import membership
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
-from holdfast_coordinator.cli.membership import (
-    NO_LEADER_MESSAGE,
-    MembershipChangeError,
-    fetch_leader_view,
-    reconcile_over_http,
-)
 from holdfast_coordinator.cli.replacement import PollTimer, addresses_by_node, plan_replacement
 
 
@@ -59,7 +48,8 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
     view = asyncio.run(_fetch_view_or_exit(endpoints))
     if view is None:
         fail(
-            f"{NO_LEADER_MESSAGE}; run `holdfast status` to check each node", exit_codes.UNREACHABLE
+            f"{membership.NO_LEADER_MESSAGE}; run `holdfast status` to check each node",
+            exit_codes.UNREACHABLE,
         )
     if as_json:
         print_json(view)
@@ -100,7 +90,9 @@ def add(
         config = load_config(resolve_config_path(config_path))
         addresses = plan_replacement(config, node, frozenset()).addresses[node]
         raft, http = raft or addresses.raft, http or addresses.http
-    asyncio.run(post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http}))
+    asyncio.run(
+        admin_api.post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http})
+    )
     votes = False
     if wait_seconds:
         print_notice(f"{node} has joined the cluster and is catching up")
@@ -134,7 +126,7 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
       1   the request was rejected (see standard error)
       69  no node responded, or there is no leader
     """
-    payload = asyncio.run(post_or_exit(endpoints, "members/remove", {"node": node}))
+    payload = asyncio.run(admin_api.post_or_exit(endpoints, "members/remove", {"node": node}))
     print_json(payload) if as_json else click.echo(f"{node} was removed from the cluster")
 
 
@@ -170,11 +162,11 @@ def apply(
     wanted = addresses_by_node(config)
     if context.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
         endpoints = ",".join(addresses.http for addresses in wanted.values())
-    urls = parse_node_urls(endpoints)
+    urls = admin_api.parse_node_urls(endpoints)
     report_progress = print_notice if as_json else click.echo
-    with fail_on(MembershipChangeError):
+    with fail_on(membership.MembershipChangeError):
         surplus = asyncio.run(
-            reconcile_over_http(
+            membership.reconcile_over_http(
                 config.cluster_id, wanted, urls, wait_seconds, report_progress, removes=removes
             )
         )
@@ -199,10 +191,10 @@ async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
 
 
 async def _fetch_view_or_exit(endpoints: str) -> dict[str, Any] | None:
-    async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
+    async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
-            return await fetch_leader_view(http, parse_node_urls(endpoints))
-        except AdminRequestError as refused:
+            return await membership.fetch_leader_view(http, admin_api.parse_node_urls(endpoints))
+        except admin_api.AdminRequestError as refused:
             fail(str(refused), refused.exit_code)
 
 

@@ -12,12 +12,7 @@ from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.errors import fail_on
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
-from holdfast_coordinator.cli.config_loading import (
-    config_option,
-    handle_server_errors,
-    load_config,
-    resolve_config_path,
-)
+from holdfast_coordinator.cli import config_loading
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
@@ -32,7 +27,7 @@ from holdfast_coordinator.cli.config_loading import (
     type=click.Choice(("keep", "drop")),
     help="Required with FILE. keep: holders keep their locks, with a fresh lease. drop: every session expires.",
 )
-@config_option(
+@config_loading.config_option(
     "Configuration of the new cluster (default: cluster.yml); its `incarnation` must exceed the backup's."
 )
 @click.option(
@@ -48,7 +43,7 @@ from holdfast_coordinator.cli.config_loading import (
     help="Write to DIRECTORY/<name> instead of the configured data_dir.",
 )
 @json_option
-@handle_server_errors()
+@config_loading.handle_server_errors()
 def restore(
     file: Path | None,
     without_backup: bool,
@@ -81,8 +76,8 @@ def restore(
         raise click.UsageError(
             "choose what happens to the locks held in FILE: --holds keep or --holds drop"
         )
-    path = resolve_config_path(config_path)
-    config = load_config(path)
+    path = config_loading.resolve_config_path(config_path)
+    config = config_loading.load_config(path)
     if listening := backups.find_listening_addresses(config):
         fail(
             f"a process is listening at {', '.join(listening)}: stop every node of the cluster first, and keep them "

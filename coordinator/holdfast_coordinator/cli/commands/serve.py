@@ -7,12 +7,7 @@ from pathlib import Path
 
 import click
 
-from holdfast_coordinator.cli.config_loading import (
-    config_option,
-    handle_server_errors,
-    load_config,
-    resolve_config_path,
-)
+from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.processes import exit_with_parent
 
 
@@ -23,7 +18,7 @@ from holdfast_coordinator.cli.processes import exit_with_parent
     metavar="NAME",
     help="The node's name in the configuration, such as n1.",
 )
-@config_option("The cluster configuration (default: cluster.yml).")
+@config_loading.config_option("The cluster configuration (default: cluster.yml).")
 @click.option(
     "--bootstrap",
     is_flag=True,
@@ -57,10 +52,10 @@ def serve(
     """
     if supervised_by is not None:
         exit_with_parent(supervised_by)
-    path = resolve_config_path(config_path)
+    path = config_loading.resolve_config_path(config_path)
     overrides = {} if log_format is None else {"HOLDFAST_LOG_FORMAT": log_format}
-    config = load_config(path, {**os.environ, **overrides})
-    with handle_server_errors():
+    config = config_loading.load_config(path, {**os.environ, **overrides})
+    with config_loading.handle_server_errors():
         config.node(node)
         config.check_certificates(node)
         from holdfast_coordinator.server import run

@@ -19,24 +19,8 @@ from holdfast.cli.connection import ENDPOINTS_DEFAULT
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, redirect_to_devnull
 from holdfast.runtime.signals import signals_to_handle
-from holdfast_coordinator.cli.config_loading import (
-    CONFIG_FILE_NAME,
-    config_option,
-    handle_server_errors,
-    load_config,
-    print_warnings,
-)
-from holdfast_coordinator.cli.local_nodes import (
-    LocalNode,
-    create_readiness_tls_context,
-    list_local_nodes,
-)
+from holdfast_coordinator.cli import config_loading, local_nodes, processes
 from holdfast_coordinator.cli.node_logs import NodeLogs
-from holdfast_coordinator.cli.processes import (
-    SubprocessLauncher,
-    build_serve_command,
-    find_port_conflict,
-)
 from holdfast_coordinator.cli.supervisor import Supervisor, SupervisorEvent
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -45,7 +29,7 @@ DATA_FOLDER: Final = Path("data")
 
 
 @click.command(short_help="Start a cluster on this machine.")
-@config_option("The cluster configuration (default: cluster.yml).")
+@config_loading.config_option("The cluster configuration (default: cluster.yml).")
 @click.option("--no-restart", is_flag=True, help="Do not restart a node that dies.")
 @click.option(
     "--logs",
@@ -54,7 +38,7 @@ DATA_FOLDER: Final = Path("data")
     help="Print the nodes' logs instead of writing them to files.",
 )
 @json_option
-@handle_server_errors()
+@config_loading.handle_server_errors()
 def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: bool) -> None:
     """Start every node in cluster.yml as a local process and keep it running.
 
@@ -74,19 +58,19 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
     from holdfast_coordinator import bootstrap_check
 
     path = _find_or_create_config(config_path)
-    loaded = load_config(path)
+    loaded = config_loading.load_config(path)
     if problem := bootstrap_check.find_startup_deadlock(loaded):
         fail(problem, exit_codes.USAGE)
     bootstrap = bootstrap_check.is_new_cluster(loaded)
-    nodes = list_local_nodes(loaded)
-    print_warnings(loaded.warnings)
-    port_error = find_port_conflict(nodes)
+    nodes = local_nodes.list_local_nodes(loaded)
+    config_loading.print_warnings(loaded.warnings)
+    port_error = processes.find_port_conflict(nodes)
     if port_error is not None:
         fail(port_error + "; nothing was started", exit_codes.FAILED)
     if not as_json:
         names = ", ".join(node.name for node in nodes)
         has_defaults = path.parent == DATA_FOLDER
-        text = f"no {CONFIG_FILE_NAME} here, so with defaults and data in ./{DATA_FOLDER}"
+        text = f"no {config_loading.CONFIG_FILE_NAME} here, so with defaults and data in ./{DATA_FOLDER}"
         click.echo(f"starting {names} ({text if has_defaults else path})")
     logs = NodeLogs(None if as_json or show_logs else {node.name: node.log for node in nodes})
     report = (
@@ -98,8 +82,8 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
             lambda name: bootstrap_check.is_awaiting_admission(loaded.node(name).data_dir),
         )
     )
-    command = build_serve_command(path.absolute(), bootstrap=bootstrap)
-    tls = create_readiness_tls_context(loaded)
+    command = processes.build_serve_command(path.absolute(), bootstrap=bootstrap)
+    tls = local_nodes.create_readiness_tls_context(loaded)
     exit_code = asyncio.run(
         _supervise(nodes, command, report, logs, restart=not no_restart, tls=tls)
     )
@@ -112,7 +96,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
 
     if explicit_path is not None:
         return explicit_path
-    here = Path(CONFIG_FILE_NAME)
+    here = Path(config_loading.CONFIG_FILE_NAME)
     try:
         return here if here.exists() else default_file.ensure_config_in(DATA_FOLDER)
     except OSError as error:
@@ -123,7 +107,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
 
 
 async def _supervise(
-    nodes: Sequence[LocalNode],
+    nodes: Sequence[local_nodes.LocalNode],
     command: Sequence[str],
     report: Callable[[SupervisorEvent], None],
     logs: NodeLogs,
@@ -132,7 +116,7 @@ async def _supervise(
     tls: ssl.SSLContext | None,
 ) -> int:
     ready_urls = {node.name: f"{node.http_url}/readyz" for node in nodes}
-    async with SubprocessLauncher(command, ready_urls, logs, tls) as launcher:
+    async with processes.SubprocessLauncher(command, ready_urls, logs, tls) as launcher:
         report = _ignore_closed_stdout(report)
         supervisor = Supervisor([node.name for node in nodes], launcher, report, restart=restart)
         loop = asyncio.get_running_loop()
@@ -167,7 +151,7 @@ class EventPrinter:
 
     def __init__(
         self,
-        nodes: Sequence[LocalNode],
+        nodes: Sequence[local_nodes.LocalNode],
         logs: NodeLogs,
         is_unadmitted: Callable[[str], bool] = lambda name: False,
     ) -> None:

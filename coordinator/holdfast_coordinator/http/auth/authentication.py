@@ -15,13 +15,8 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry
 from holdfast_coordinator.config.certificates import subject_alt_names
+from holdfast_coordinator.http.auth import rights
 from holdfast_coordinator.http.auth.audit import audit_request
-from holdfast_coordinator.http.auth.rights import (
-    ROUTE_ACCESS_RULES,
-    AccessScope,
-    authorize,
-    build_forbidden_error,
-)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -66,12 +61,12 @@ def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
                 else authenticate_request(access, request, call)
             )
             request[IDENTITY_REQUEST_KEY] = identity
-            rule = ROUTE_ACCESS_RULES.get(call)
+            rule = rights.ROUTE_ACCESS_RULES.get(call)
             if rule is not None and rule.audited:
                 with audit_request(identity, call) as request[AUDIT_REQUEST_KEY]:
-                    authorize(identity, call)
+                    rights.authorize(identity, call)
                     return await handler(request)
-            authorize(identity, call)
+            rights.authorize(identity, call)
         return await handler(request)
 
     return check_access
@@ -83,8 +78,8 @@ def authenticate_request(access: IdentityRegistry, request: web.Request, call: s
     Raises:
         Problem: The credentials are missing or unknown (401).
     """
-    rule = ROUTE_ACCESS_RULES.get(call)
-    if rule is not None and rule.scope is AccessScope.NOBODY:
+    rule = rights.ROUTE_ACCESS_RULES.get(call)
+    if rule is not None and rule.scope is rights.AccessScope.NOBODY:
         return UNRESTRICTED_IDENTITY
     if access.metrics_open and call == "GET /metrics":
         return UNRESTRICTED_IDENTITY
@@ -125,7 +120,7 @@ def reject_cross_origin(headers: Mapping[str, str]) -> None:
     """
     origin = headers.get(hdrs.ORIGIN)
     if origin is not None and origin.partition("://")[2] != headers.get(hdrs.HOST):
-        raise build_forbidden_error()
+        raise rights.build_forbidden_error()
 
 
 def build_unauthenticated_error() -> Problem:

@@ -17,16 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
-from holdfast.table.operations import (
-    Acquire,
-    Cancel,
-    Checkpoint,
-    CloseSession,
-    Complete,
-    OpenSession,
-    Release,
-    RenewSession,
-)
+from holdfast.table import operations
 from holdfast.table.outcomes import Granted, SessionOpened
 
 if TYPE_CHECKING:
@@ -35,14 +26,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
 
 _SESSION_OPERATION_TYPES: Final = (
-    Acquire,
-    Cancel,
-    Checkpoint,
-    CloseSession,
-    Complete,
-    OpenSession,
-    Release,
-    RenewSession,
+    operations.Acquire,
+    operations.Cancel,
+    operations.Checkpoint,
+    operations.CloseSession,
+    operations.Complete,
+    operations.OpenSession,
+    operations.Release,
+    operations.RenewSession,
 )
 _HASH_PERSONALIZATION: Final = b"holdfast session"
 

@@ -7,15 +7,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from holdfast.protocol import bodies, operations, queries
+from holdfast.protocol import bodies, history_views, operations, queries
 from holdfast.protocol.export import export
 from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.history_views import (
-    ExplanationView,
-    HistoryPage,
-    explanation_view,
-    record_view,
-)
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
@@ -82,9 +76,9 @@ class HistoryHandlers:
         identity = get_identity(request)
         authorize(identity, "GET /v1/locks/explain", (key,))
 
-        def explanation(machine: Machine) -> ExplanationView:
+        def explanation(machine: Machine) -> history_views.ExplanationView:
             found = machine.explain(key, shown_max)
-            view = explanation_view(found, node.session_ref, shown_max)
+            view = history_views.explanation_view(found, node.session_ref, shown_max)
             late = context.late_writes.find_recent(lambda each: each.key == key)
             view = msgspec.structs.replace(view, late_writes=late)
             return redact_explanation(identity, view)
@@ -123,7 +117,8 @@ class HistoryHandlers:
         event_log = (await node.readable_table()).event_log
         first, last = event_log.first_revision, event_log.last_revision
         records = [
-            record_view(each, filter_readable_keys(identity, each.keys)) for each in search.found
+            history_views.record_view(each, filter_readable_keys(identity, each.keys))
+            for each in search.found
         ]
         late = context.late_writes.find_recent(
             lambda each: (
@@ -132,7 +127,7 @@ class HistoryHandlers:
                 and (read.to_ms is None or each.wall_ms <= read.to_ms)
             )
         )
-        page = HistoryPage(read.key, records, search.following, first, last, late)
+        page = history_views.HistoryPage(read.key, records, search.following, first, last, late)
         return build_response(request, context.mark_if_local(page, consistency))
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:

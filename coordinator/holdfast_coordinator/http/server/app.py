@@ -34,11 +34,6 @@ from holdfast_coordinator.http.routes.members import MembershipHandlers
 from holdfast_coordinator.http.routes.overview import OverviewHandlers
 from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-from holdfast_coordinator.http.server.connections import (
-    ConnectionLimiter,
-    ConnectionListener,
-    HttpConnection,
-)
 from holdfast_coordinator.http.server.fast_path import (
     CLIENT_CLOSED_STATUS,
     HttpFastPath,
@@ -181,7 +176,7 @@ def _create_request_middleware(metrics: Metrics, in_flight: InFlightCounter) -> 
         status = CLIENT_CLOSED_STATUS
         in_flight.count += 1
         connection = request.protocol
-        if isinstance(connection, HttpConnection):
+        if isinstance(connection, connections.HttpConnection):
             connection.on_request_started()
         try:
             if in_flight.count > in_flight.count_max:
@@ -210,7 +205,7 @@ def _create_request_middleware(metrics: Metrics, in_flight: InFlightCounter) -> 
             return response
         finally:
             in_flight.count -= 1
-            if isinstance(connection, HttpConnection):
+            if isinstance(connection, connections.HttpConnection):
                 connection.on_request_finished(request.content)
             metrics.observe_request(
                 _get_route_label(request), request.method, status, metrics.now() - started
@@ -245,7 +240,7 @@ def _convert_error_to_problem(error: Exception, request: web.Request) -> Problem
     return problem_responses.build_internal_error()
 
 
-class _ErrorReportingConnection(HttpConnection):
+class _ErrorReportingConnection(connections.HttpConnection):
     """An HTTP connection that sends a JSON error response even when the request cannot be parsed."""
 
     limits: HttpLimits
@@ -280,8 +275,8 @@ class HttpServer:
     """
 
     _runner: web.AppRunner
-    _listener: ConnectionListener
-    connection_limiter: ConnectionLimiter
+    _listener: connections.ConnectionListener
+    connection_limiter: connections.ConnectionLimiter
     metrics: Metrics
     rates: RateLimiter
     host: str
@@ -336,13 +331,13 @@ async def start_http(
         raise RuntimeError("internal error: aiohttp's runner has no server after setup")
     loop = asyncio.get_running_loop()
     limits, counts = http_limits or HttpLimits(), app[METRICS_APP_KEY]
-    connection_limiter = ConnectionLimiter(
+    connection_limiter = connections.ConnectionLimiter(
         limits.connections_max, limits.connections_per_peer_max, counts.count_connection_ended
     )
     counts.track_connection_count(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
 
-    def connection() -> HttpConnection:
+    def connection() -> connections.HttpConnection:
         protocol = _ErrorReportingConnection(
             server,
             loop=loop,
@@ -357,7 +352,7 @@ async def start_http(
         protocol.limits, protocol.metrics, protocol.fast_path = limits, counts, fast_path
         return protocol
 
-    listener = ConnectionListener(connection_limiter, connection, certificate)
+    listener = connections.ConnectionListener(connection_limiter, connection, certificate)
     try:
         await listener.open(host, port, LISTEN_BACKLOG)
     except OSError as error:

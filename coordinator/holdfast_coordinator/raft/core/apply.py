@@ -9,13 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core.messages import (
-    ENTRY_ADMIT,
-    ENTRY_APPLICATION,
-    ENTRY_MEMBERS,
-    ENTRY_NO_OP,
-    parse_admission,
-)
+from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.ports import UNFINISHED
@@ -59,19 +53,19 @@ class EntryApplier:
                     f"corrupt log: expected entry {index}, found entry {stored_index}"
                 )
             raft.last_applied = index
-            if command[:1] == ENTRY_APPLICATION:
+            if command[:1] == messages.ENTRY_APPLICATION:
                 waiting_peers = replica.host.apply(index, term, command[1:])
                 if waiting_peers is UNFINISHED:
                     end = raft.last_applied = index - 1  # the entry continues in the next round
                     break
                 if waiting_peers:
                     awaited_at.update(waiting_peers)
-            elif command[:1] == ENTRY_ADMIT:
-                name, directory = parse_admission(command)
+            elif command[:1] == messages.ENTRY_ADMIT:
+                name, directory = messages.parse_admission(command)
                 self._admission.on_entry_committed(name, index, directory)
-            elif command[:1] == ENTRY_MEMBERS:
+            elif command[:1] == messages.ENTRY_MEMBERS:
                 self._membership.on_entry_committed(index)
-            elif command != ENTRY_NO_OP:
+            elif command != messages.ENTRY_NO_OP:
                 raise EngineFailure(
                     f"log entry {index} is of a type that this version does not know; start the "
                     "newer version of holdfast that wrote it"

@@ -15,15 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter, pysyncobj_adapter
-from holdfast_coordinator.raft.core.messages import (
-    PreVote,
-    PreVoteRequest,
-    TermNotice,
-    TimeoutNow,
-    Vote,
-    VoteRequest,
-)
+from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter
 from holdfast_coordinator.raft.errors import EngineFailure
 
 if TYPE_CHECKING:
@@ -138,7 +130,7 @@ class Election:
         replica = self._replica
         if term < replica.raft.term:
             # Without a response, the two nodes would ignore each other indefinitely (D19).
-            replica.send(peer, TermNotice(replica.raft.term))
+            replica.send(peer, messages.TermNotice(replica.raft.term))
             replica.count_dropped_message("append of an older term")
             return False
         self._check_one_leader(peer, term)
@@ -205,7 +197,7 @@ class Election:
         self._announce_leader()
         _, index, last_term = replica.journal[-1]
         for peer in sorted(replica.connected & replica.voter_set.others):
-            replica.send(peer, PreVoteRequest(term, index, last_term))
+            replica.send(peer, messages.PreVoteRequest(term, index, last_term))
 
     def _has_pre_votes(self, term: int) -> bool:
         return self._replica.voter_set.has_quorum_with(self._pre_voters.names(term))
@@ -217,9 +209,9 @@ class Election:
             self._candidate_term = term
             self._replica.stats.elections += 1
         last = message["last_log_index"], message["last_log_term"]
-        self._replica.send(peer, VoteRequest(term, *last, term == self._transfer_term))
+        self._replica.send(peer, messages.VoteRequest(term, *last, term == self._transfer_term))
 
-    def on_pre_vote(self, peer: str, vote: PreVote) -> None:
+    def on_pre_vote(self, peer: str, vote: messages.PreVote) -> None:
         """Count a granted pre-vote, and trigger the election once a quorum has granted one."""
         raft = self._replica.raft
         if vote.term != self._pre_vote_term or vote.term != raft.term + 1 or raft.is_leader:
@@ -228,7 +220,7 @@ class Election:
         if self._has_pre_votes(vote.term):
             raft.election_deadline = 0.0
 
-    def on_vote(self, peer: str, vote: Vote) -> None:
+    def on_vote(self, peer: str, vote: messages.Vote) -> None:
         """Pass a granted vote to pysyncobj, at most once per voter and term."""
         raft = self._replica.raft
         if vote.term != raft.term or raft.state != pysyncobj_adapter.CANDIDATE:
@@ -239,7 +231,7 @@ class Election:
             return self._replica.count_dropped_message("second vote of one node")
         self._replica.port.deliver(peer, {"type": "response_vote", "term": vote.term})
 
-    def on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
+    def on_timeout_now(self, peer: str, message: messages.TimeoutNow) -> None:
         """Accept a leadership transfer by starting an election in the next tick."""
         raft = self._replica.raft
         if message.term != raft.term or peer != raft.leader or raft.is_leader:
@@ -250,11 +242,11 @@ class Election:
 
     # As a voter.
 
-    def on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
+    def on_pre_vote_request(self, peer: str, request: messages.PreVoteRequest) -> None:
         """Grant a pre-vote if this node would vote for the peer, without changing its term or vote."""
         replica = self._replica
         if request.term <= replica.raft.term:
-            replica.send(peer, TermNotice(replica.raft.term))
+            replica.send(peer, messages.TermNotice(replica.raft.term))
         elif self.has_leader_lease(peer):
             replica.count_dropped_message("pre-vote against a live leader")
         elif not self._admission.may_vote(request.term):
@@ -262,13 +254,13 @@ class Election:
         elif message_filter.is_candidate_up_to_date(
             replica.journal, request.last_index, request.last_term
         ):
-            replica.send(peer, PreVote(request.term))
+            replica.send(peer, messages.PreVote(request.term))
 
-    def on_vote_request(self, peer: str, request: VoteRequest) -> None:
+    def on_vote_request(self, peer: str, request: messages.VoteRequest) -> None:
         """Pass a vote request to pysyncobj, unless it is stale, a leader is active, or this node may not vote."""
         replica = self._replica
         if request.term < replica.raft.term:
-            replica.send(peer, TermNotice(replica.raft.term))
+            replica.send(peer, messages.TermNotice(replica.raft.term))
             return replica.count_dropped_message("vote request of an older term")
         if not request.is_transfer and self.has_leader_lease(peer):
             return replica.count_dropped_message("vote request against a live leader")

@@ -15,12 +15,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
-from holdfast_coordinator.raft.core.messages import (
-    ENTRY_APPLICATION,
-    Ack,
-    Append,
-    SnapshotResponse,
-)
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, Ack, Append, SnapshotResponse
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotSender
 

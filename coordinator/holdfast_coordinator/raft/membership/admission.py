@@ -8,11 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core.messages import (
-    AdmittedDirectories,
-    encode_admission_entry,
-    parse_admission,
-)
+from holdfast_coordinator.raft.core import messages
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
@@ -45,7 +41,7 @@ class DirectoryAdmission:
     def peer_connected(self, peer: str) -> None:
         """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
         if self._registry is not None and (admitted := self._registry.admissions()):
-            self._replica.send(peer, AdmittedDirectories(tuple(admitted)))
+            self._replica.send(peer, messages.AdmittedDirectories(tuple(admitted)))
 
     def propose(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`, unless one is already pending.
@@ -60,7 +56,7 @@ class DirectoryAdmission:
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
             return False  # an admission counts as a membership change: only one at a time
-        command = encode_admission_entry(node, directory)
+        command = messages.encode_admission_entry(node, directory)
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
         if not any(log[position][0] == command for position in unapplied):
@@ -76,7 +72,7 @@ class DirectoryAdmission:
         registry = self._registry
         if registry is None:
             return
-        name, directory = parse_admission(command)
+        name, directory = messages.parse_admission(command)
         known = registry.known.get(name)
         if name == self._replica.config.node or (known is not None and index <= known.admission):
             return
@@ -95,7 +91,7 @@ class DirectoryAdmission:
             return
         self._retire_old_directory(name)
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, AdmittedDirectories(tuple(registry.admissions())))
+            self._replica.send(peer, messages.AdmittedDirectories(tuple(registry.admissions())))
 
     def record_member_directories(self, configuration: Configuration) -> None:
         """Record the data directory ids that a membership entry lists.

@@ -28,17 +28,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core import message_filter
-from holdfast_coordinator.raft.core.messages import (
-    ENTRY_ADMIT,
-    ENTRY_MEMBERS,
-    ENTRY_NO_OP,
-    MemberChangeRequest,
-    MemberChangeResponse,
-    MembershipNotice,
-    encode_members_entry,
-    parse_members,
-)
+from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import (
     MEMBERS_MAX,
@@ -114,8 +104,8 @@ class Membership:
         """Load the membership from the snapshot and the log entries at startup."""
         self._history = [snapshot or self._founders]
         for command, index, _ in entries:
-            if command[:1] == ENTRY_MEMBERS and index > self._history[-1].index:
-                self._history.append(parse_members(index, command))
+            if command[:1] == messages.ENTRY_MEMBERS and index > self._history[-1].index:
+                self._history.append(messages.parse_members(index, command))
         for configuration in self._history:
             self._admission.record_member_directories(configuration)
         self._activate_configuration()
@@ -128,12 +118,12 @@ class Membership:
 
     def on_entry_appended(self, index: int, command: bytes) -> None:
         """Activate a newly appended membership entry, and announce it to the connected peers."""
-        configuration = parse_members(index, command)
+        configuration = messages.parse_members(index, command)
         self._history.append(configuration)
         self._admission.record_member_directories(configuration)
         self._activate_configuration()
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, MembershipNotice(configuration))
+            self._replica.send(peer, messages.MembershipNotice(configuration))
 
     def on_log_truncated(self, last_index: int) -> None:
         """Revert the membership changes whose entries were truncated after `last_index`."""
@@ -170,7 +160,7 @@ class Membership:
         """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
         newest = self._newest_configuration
         if newest.index > 0:
-            self._replica.send(peer, MembershipNotice(newest))
+            self._replica.send(peer, messages.MembershipNotice(newest))
 
     def on_membership_notice(self, configuration: Configuration) -> None:
         """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
@@ -190,14 +180,14 @@ class Membership:
 
     # Changes, on the leader.
 
-    def on_request(self, peer: str, request: MemberChangeRequest) -> None:
+    def on_request(self, peer: str, request: messages.MemberChangeRequest) -> None:
         """Execute a membership change that another node forwarded, and send the response."""
         try:
             self.change(adds=request.adds, member=request.member)
         except AdminRefused as refused:
-            response = MemberChangeResponse(request.number, refused.code, str(refused))
+            response = messages.MemberChangeResponse(request.number, refused.code, str(refused))
         else:
-            response = MemberChangeResponse(request.number, "", "")
+            response = messages.MemberChangeResponse(request.number, "", "")
         self._replica.send(peer, response)
 
     def change(self, *, adds: bool, member: Member) -> None:
@@ -256,7 +246,9 @@ class Membership:
         now, last = replica.clock(), message_filter.last_index(replica.journal)
         if current is None or is_new:
             # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
-            self._catch_up_round = _CatchUpRound(*attempt, replica.append(ENTRY_NO_OP), now)
+            self._catch_up_round = _CatchUpRound(
+                *attempt, replica.append(messages.ENTRY_NO_OP), now
+            )
         elif now - current.since > replica.config.election_s[0] and match < last:
             self._catch_up_round = _CatchUpRound(*attempt, last, now)
         elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
@@ -279,7 +271,7 @@ class Membership:
         if self._history[-1].index > commit:
             return "another membership change is in progress"
         uncommitted = range(commit + 1 - log[0][1], len(log))
-        if any(log[position][0][:1] == ENTRY_ADMIT for position in uncommitted):
+        if any(log[position][0][:1] == messages.ENTRY_ADMIT for position in uncommitted):
             return "a data directory is being replaced"
         return None
 
@@ -354,7 +346,7 @@ class Membership:
         return replace(self._history[-1], members=members)
 
     def _append_members_entry(self, members: tuple[Member, ...]) -> None:
-        command = encode_members_entry(members, self._epoch)
+        command = messages.encode_members_entry(members, self._epoch)
         self.on_entry_appended(self._replica.append(command), command)
 
     def _activate_configuration(self) -> None:

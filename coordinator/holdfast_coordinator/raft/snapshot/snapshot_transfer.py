@@ -28,13 +28,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotResponse,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotFileError,
-    SnapshotInfo,
-    SnapshotReader,
-    SnapshotStore,
-    SnapshotWriter,
-)
+from holdfast_coordinator.raft.snapshot import snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +49,7 @@ class _PeerTransfer:
     `offer_stamp` identifies the last offer, and `offer_sent` is the number of bytes sent before it.
     """
 
-    reader: SnapshotReader
+    reader: snapshots.SnapshotReader
     sent: int = 0
     offer_stamp: int = -1
     offer_sent: int = 0
@@ -66,7 +60,7 @@ class _PeerTransfer:
 class SnapshotSender:
     """The leader's snapshot transfers to all peers; call `close` when leadership ends."""
 
-    store: SnapshotStore
+    store: snapshots.SnapshotStore
     offer_every_s: float
     transfers: dict[str, _PeerTransfer] = field(default_factory=dict)
 
@@ -154,7 +148,7 @@ class SnapshotSender:
             return
         try:
             self.store.load(index)
-        except SnapshotFileError as unreadable:
+        except snapshots.SnapshotFileError as unreadable:
             raise SnapshotError(
                 f"{self.store.path(index)}: {unreadable}. A peer refused this corrupt snapshot. Replace this node, "
                 "starting it with an empty data directory"
@@ -165,10 +159,10 @@ class SnapshotSender:
 class SnapshotReceiver:
     """The follower's side of a snapshot transfer, which collects chunks in a temporary file."""
 
-    store: SnapshotStore
-    _writer: SnapshotWriter | None = None
+    store: snapshots.SnapshotStore
+    _writer: snapshots.SnapshotWriter | None = None
 
-    def accept_offer(self, info: SnapshotInfo) -> int:
+    def accept_offer(self, info: snapshots.SnapshotInfo) -> int:
         """Start or resume receiving a snapshot, and return the number of bytes already received.
 
         A partly received different snapshot is discarded.
@@ -189,7 +183,7 @@ class SnapshotReceiver:
         self._wrap_disk_errors(lambda: writer.write(data))
         return writer.received
 
-    def finish_if_complete(self) -> SnapshotWriter | None:
+    def finish_if_complete(self) -> snapshots.SnapshotWriter | None:
         """Verify, sync and return the received snapshot, or return None if it is incomplete.
 
         Raises:
@@ -200,7 +194,7 @@ class SnapshotReceiver:
             return None
         try:
             self._wrap_disk_errors(writer.finish)
-        except SnapshotFileError:
+        except snapshots.SnapshotFileError:
             self.discard()
             raise
         self._writer = None

@@ -16,20 +16,8 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotInfo,
-    SnapshotStore,
-    describe_snapshot,
-)
-from holdfast_coordinator.raft.storage import recovery
-from holdfast_coordinator.raft.storage.datadir import (
-    ID_BYTES,
-    LOCK_FILE,
-    DataDirectory,
-    lock_directory,
-    write_boot_counter,
-    write_identity,
-)
+from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.storage import datadir, recovery
 from holdfast_coordinator.raft.storage.disk import Directory, Disk, OsDisk
 from holdfast_coordinator.raft.storage.journal import Journal
 
@@ -37,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-IGNORED_FILE_NAMES = frozenset({LOCK_FILE, "lost+found"})
+IGNORED_FILE_NAMES = frozenset({datadir.LOCK_FILE, "lost+found"})
 """File names that are ignored when checking that a data directory is empty."""
 
 START_INDEX_MIN = 2
@@ -67,7 +55,7 @@ def seed_data_directories(
     *,
     disk: Disk | None = None,
     new_id: Callable[[int], str] = secrets.token_hex,
-) -> SnapshotInfo:
+) -> snapshots.SnapshotInfo:
     """Write the initial state into each node's data directory and return the snapshot's metadata.
 
     `directories` maps some or all `members` to paths. All are locked and checked before any is written.
@@ -76,7 +64,7 @@ def seed_data_directories(
         EngineFailure: A directory is in use, not empty or not writable.
     """
     seed = replace(seed, index=max(seed.index, START_INDEX_MIN))
-    info = describe_snapshot(seed.index, seed.term, seed.payload)
+    info = snapshots.describe_snapshot(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
         opened: dict[str, Directory] = {}
         for node, path in directories.items():
@@ -84,7 +72,7 @@ def seed_data_directories(
             stack.callback(opened[node].close)
         for node, files in opened.items():
             try:
-                _write_initial_state(seed, info, files, node, members, new_id(ID_BYTES))
+                _write_initial_state(seed, info, files, node, members, new_id(datadir.ID_BYTES))
             except OSError as error:
                 raise EngineFailure(
                     f"data directory {files.path} cannot be written ({error}), so no node can start from it. Empty it and "
@@ -101,7 +89,7 @@ def _open_empty_directory(disk: Disk, path: Path) -> Directory:
             f"data directory {path} cannot be used: {error}; check the path and its permissions"
         ) from error
     try:
-        lock_directory(files)
+        datadir.lock_directory(files)
         others = sorted(set(files.names()) - IGNORED_FILE_NAMES)
         if others:
             raise EngineFailure(
@@ -116,14 +104,14 @@ def _open_empty_directory(disk: Disk, path: Path) -> Directory:
 
 def _write_initial_state(
     seed: InitialState,
-    info: SnapshotInfo,
+    info: snapshots.SnapshotInfo,
     files: Directory,
     node: str,
     members: Sequence[str],
     directory_id: str,
 ) -> None:
-    directory = DataDirectory(files, seed.cluster, node, directory_id, boot=0)
-    store = SnapshotStore(files, cluster=seed.cluster, life=0)
+    directory = datadir.DataDirectory(files, seed.cluster, node, directory_id, boot=0)
+    store = snapshots.SnapshotStore(files, cluster=seed.cluster, life=0)
     writer = store.receive(info)
     writer.write_all(seed.payload)
     writer.finish()
@@ -135,5 +123,5 @@ def _write_initial_state(
     PeerRegistry.create_for_restore(
         files, node=node, directory=directory_id, members=members, start=info.digest
     )
-    write_boot_counter(files, 0)
-    write_identity(files, cluster=seed.cluster, node=node, identity=directory_id)
+    datadir.write_boot_counter(files, 0)
+    datadir.write_identity(files, cluster=seed.cluster, node=node, identity=directory_id)

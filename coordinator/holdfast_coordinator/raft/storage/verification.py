@@ -12,12 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.storage.datadir import (
-    BOOT_COUNTER_FILE,
-    IDENTITY_FILE,
-    DataDirectory,
-    parse_boot_counter,
-)
+from holdfast_coordinator.raft.storage import datadir
 from holdfast_coordinator.raft.storage.journal import Journal, parse_segment_number
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
@@ -52,9 +47,9 @@ class JournalContents:
 def inspect_journal(path: Path) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
     try:
-        identity = json.loads((path / IDENTITY_FILE).read_bytes())
+        identity = json.loads((path / datadir.IDENTITY_FILE).read_bytes())
         cluster, node, directory_id = (str(identity[key]) for key in ("cluster", "node", "id"))
-        boots = parse_boot_counter((path / BOOT_COUNTER_FILE).read_bytes())
+        boots = datadir.parse_boot_counter((path / datadir.BOOT_COUNTER_FILE).read_bytes())
         if boots is None:
             raise ValueError("the boot counter file is damaged")
         files = _CopiedDirectory(path)
@@ -69,7 +64,7 @@ def inspect_journal(path: Path) -> JournalContents:
         raise JournalError(f"data directory {path} holds no journal; check the path")
     newest = files.files[segment_names[-1]]
     written = len(newest.read(0, newest.size()).rstrip(b"\0"))
-    journal = Journal(DataDirectory(files, cluster, node, directory_id, boots))
+    journal = Journal(datadir.DataDirectory(files, cluster, node, directory_id, boots))
     entries = tuple(journal[:])
     return JournalContents(
         cluster=cluster,

@@ -15,14 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from holdfast_coordinator.raft.core.messages import NUMBER_MAX, MessageError, decode
-from holdfast_coordinator.raft.membership.peers import (
-    DIGEST_BYTES,
-    ID_BYTES,
-    MEMBER,
-    VERDICTS,
-    HandshakeIdentity,
-    HandshakeVerdict,
-)
+from holdfast_coordinator.raft.membership import peers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,7 +26,7 @@ PROOF_BYTES = 32
 MAC_BYTES = 16
 """The length of a frame's truncated HMAC-SHA256; 128 bits are enough to prevent forgery."""
 NAME_BYTES_MAX = 255
-INTRODUCTION_BYTES = 1 + ID_BYTES + DIGEST_BYTES
+INTRODUCTION_BYTES = 1 + peers.ID_BYTES + peers.DIGEST_BYTES
 HELLO_BYTES_MAX = (
     len(MAGIC) + 3 * (1 + NAME_BYTES_MAX) + INTRODUCTION_BYTES + NONCE_BYTES + PROOF_BYTES
 )
@@ -54,7 +47,7 @@ def encode_hello(
     sender: str,
     receiver: str,
     nonce: bytes,
-    introduction: HandshakeIdentity = HandshakeIdentity(),  # noqa: B008 - frozen
+    introduction: peers.HandshakeIdentity = peers.HandshakeIdentity(),  # noqa: B008 - frozen
 ) -> bytes:
     """Encode the hello message with which each side opens the handshake."""
     parts = [name.encode() for name in (cluster, sender, receiver)]
@@ -63,7 +56,7 @@ def encode_hello(
     return MAGIC + names + identity + nonce
 
 
-def parse_hello(data: bytes) -> tuple[str, str, str, HandshakeIdentity]:
+def parse_hello(data: bytes) -> tuple[str, str, str, peers.HandshakeIdentity]:
     """Parse a hello into `(cluster, sender, receiver, introduction)`, or raise `ConnectionRejected`."""
     if not data.startswith(MAGIC):
         raise ConnectionRejected("not a peer")
@@ -79,25 +72,25 @@ def parse_hello(data: bytes) -> tuple[str, str, str, HandshakeIdentity]:
             raise ConnectionRejected("malformed hello") from None
         position += 1 + length
     identity = data[position : position + INTRODUCTION_BYTES]
-    if len(data) != position + INTRODUCTION_BYTES + NONCE_BYTES or identity[0] > MEMBER:
+    if len(data) != position + INTRODUCTION_BYTES + NONCE_BYTES or identity[0] > peers.MEMBER:
         raise ConnectionRejected("malformed hello")
-    introduction = HandshakeIdentity(
-        identity[1 : 1 + ID_BYTES], identity[1 + ID_BYTES :], identity[0]
+    introduction = peers.HandshakeIdentity(
+        identity[1 : 1 + peers.ID_BYTES], identity[1 + peers.ID_BYTES :], identity[0]
     )
     return names[0], names[1], names[2], introduction
 
 
-def decode_verdict(body: bytes) -> HandshakeVerdict:
+def decode_verdict(body: bytes) -> peers.HandshakeVerdict:
     """Decode a peer's decision to accept or reject this node, raising `ConnectionRejected` if malformed."""
     fields = _unpack_body(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
         raise ConnectionRejected("malformed verdict")
     _, code, admission = fields
-    if type(code) is not str or code not in VERDICTS:
+    if type(code) is not str or code not in peers.VERDICTS:
         raise ConnectionRejected("malformed verdict")
     if type(admission) is not int or not 0 <= admission < NUMBER_MAX:
         raise ConnectionRejected("malformed verdict")
-    return HandshakeVerdict(code, admission)
+    return peers.HandshakeVerdict(code, admission)
 
 
 def compute_proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:

@@ -20,15 +20,7 @@ import msgspec
 
 from holdfast_coordinator.raft.core.messages import Ack, Append, Message, encode
 from holdfast_coordinator.raft.membership.peers import HandshakeIdentity, HandshakeVerdict
-from holdfast_coordinator.raft.transport.frames import (
-    KIND_APPLICATION,
-    KIND_RAFT,
-    NONCE_BYTES,
-    ConnectionRejected,
-    encode_hello,
-    pack_body,
-    parse_hello,
-)
+from holdfast_coordinator.raft.transport import frames
 from holdfast_coordinator.raft.transport.peer_connection import (
     FRAME_TARGET_BYTES,
     NetworkListener,
@@ -185,7 +177,7 @@ class PeerNetwork:
             if message is not self._last_message:
                 self._last_message = message
                 encodable = message if isinstance(message, Append | Ack) else encode(message)
-                self._last_body = _encode_msgpack((KIND_RAFT, (encodable,)))
+                self._last_body = _encode_msgpack((frames.KIND_RAFT, (encodable,)))
             connection.send_body(self._last_body)
             return
         packed: list[bytes] = []
@@ -194,16 +186,16 @@ class PeerNetwork:
             packed.append(_encode_msgpack(encode(message)))
             size += len(packed[-1])
             if size >= FRAME_TARGET_BYTES:
-                connection.send_body(pack_body(KIND_RAFT, packed))
+                connection.send_body(frames.pack_body(frames.KIND_RAFT, packed))
                 packed, size = [], 0
         if packed:
-            connection.send_body(pack_body(KIND_RAFT, packed))
+            connection.send_body(frames.pack_body(frames.KIND_RAFT, packed))
 
     def send_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
         """Send application messages to `peer` in one frame, dropping them if it is not connected."""
         connection = self._connections.get(peer)
         if connection is not None and payloads:
-            connection.send_body(msgpack.packb([KIND_APPLICATION, list(payloads)]))
+            connection.send_body(msgpack.packb([frames.KIND_APPLICATION, list(payloads)]))
 
     def unsent_bytes(self, peer: str) -> int:
         """Return the number of bytes waiting in the send buffer for `peer`."""
@@ -214,8 +206,8 @@ class PeerNetwork:
 
     def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
-        nonce = self._new_nonce(NONCE_BYTES)
-        return encode_hello(
+        nonce = self._new_nonce(frames.NONCE_BYTES)
+        return frames.encode_hello(
             self.config.cluster, self.config.node, peer, nonce, self.gate.build_introduction()
         )
 
@@ -225,12 +217,12 @@ class PeerNetwork:
         Raises:
             ConnectionRejected: The hello is malformed, or names the wrong cluster or node.
         """
-        cluster, sender, receiver, introduction = parse_hello(data)
+        cluster, sender, receiver, introduction = frames.parse_hello(data)
         if cluster != self.config.cluster:
-            raise ConnectionRejected("another cluster")
+            raise frames.ConnectionRejected("another cluster")
         is_known_or_checked_later = self._is_gated or sender in self._addresses
         if receiver != self.config.node or sender == receiver or not is_known_or_checked_later:
-            raise ConnectionRejected("another node")
+            raise frames.ConnectionRejected("another node")
         return sender, introduction
 
     def disconnect(self, peer: str) -> None:
