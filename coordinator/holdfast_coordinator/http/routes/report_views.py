@@ -78,10 +78,10 @@ class NodeReportView(msgspec.Struct, frozen=True):
     clock_us: int
     boot: int
     stalls: int
-    peers: tuple[PeerReport, ...]
+    peers: list[PeerReport]
     syncs: DiskSyncTimes
     storage: StorageView
-    certificates: tuple[CertificateReport, ...]
+    certificates: list[CertificateReport]
     settings: dict[str, str]
     locks: LockCountsView
     limits: LimitsView
@@ -109,7 +109,7 @@ def build_node_report_view(
         clock_us=report.clock_us,
         boot=report.boot,
         stalls=vitals.stalls,
-        peers=report.peers,
+        peers=list(report.peers),
         syncs=vitals.syncs,
         storage=StorageView(
             storage.journal_bytes,
@@ -117,7 +117,7 @@ def build_node_report_view(
             storage.snapshot_index,
             vitals.disk_free_bytes,
         ),
-        certificates=vitals.certificates,
+        certificates=list(vitals.certificates),
         settings=dict(vitals.settings),
         locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
         limits=LimitsView(limits.done_max, limits.done_bytes_max),

@@ -41,6 +41,7 @@ from holdfast_coordinator.http.server.fast_path import (
 )
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter, assign_tenant_labels
+from holdfast_coordinator.http.stream.connection import StreamContext
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
@@ -115,7 +116,7 @@ def create_app(
     )
     context = HandlerContext(node, metrics, machine_limits, limits, new_session)
     watchers = WatcherRegistry(node)
-    metrics.track_watcher_count(lambda: watchers.count)
+    metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
         middlewares=[
@@ -127,8 +128,8 @@ def create_app(
     app[METRICS_APP_KEY] = metrics
     app[RATE_LIMITER_APP_KEY] = rate_limiter = RateLimiter(rates, metrics.now)
     app[FAST_PATH_APP_KEY] = HttpFastPath(context, access, rate_limiter, in_flight)
-    streams = StreamEndpoint(context, rate_limiter, watchers, timeouts)
-    metrics.track_stream_count(lambda: len(streams))
+    streams = StreamEndpoint(StreamContext(context, rate_limiter, watchers, timeouts))
+    metrics.open_streams.set_function(lambda: len(streams))
     for each in (
         SessionAndHoldHandlers(context),
         LockHandlers(context, rate_limiter),
@@ -334,7 +335,7 @@ async def start_http(
     connection_limiter = connections.ConnectionLimiter(
         limits.connections_max, limits.connections_per_peer_max, counts.count_connection_ended
     )
-    counts.track_connection_count(lambda: connection_limiter.count)
+    counts.open_connections.set_function(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
 
     def connection() -> connections.HttpConnection:

@@ -90,14 +90,14 @@ class Metrics:
             "Requests rejected by a limit, by limit name; quotas are labelled by name or number.",
             ("limit",),
         )
-        self._watchers = gauge("holdfast_watchers", "Open event watches.")
-        self._streams = gauge("holdfast_streams", "Open WebSocket connections.")
+        self.open_watchers = gauge("holdfast_watchers", "Open event watches.")
+        self.open_streams = gauge("holdfast_streams", "Open WebSocket connections.")
         self._watches_ended = counter(
             "holdfast_watches_ended_total",
             "Event watches terminated by this node, by reason.",
             ("reason",),
         )
-        self._connections = gauge(
+        self.open_connections = gauge(
             "holdfast_http_connections",
             "Open client connections, including those in the TLS handshake.",
         )
@@ -141,23 +141,11 @@ class Metrics:
         """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeMetricsCollector(node))
 
-    def track_connection_count(self, count: Callable[[], int]) -> None:
-        """Set the callback that reports the number of open client connections."""
-        self._connections.set_function(count)
-
     def count_connection_ended(self, reason: str) -> None:
         """Count a client connection that the node rejected or aborted."""
         self._connections_ended.labels(reason).inc()
         if reason in _CONNECTION_LIMIT_NAMES:
             self._limits_reached.labels(reason).inc()
-
-    def track_watcher_count(self, count: Callable[[], int]) -> None:
-        """Set the callback that reports the number of event watchers."""
-        self._watchers.set_function(count)
-
-    def track_stream_count(self, count: Callable[[], int]) -> None:
-        """Set the callback that reports the number of open WebSocket streams."""
-        self._streams.set_function(count)
 
     def observe_request(self, route: str, method: str, status: int, seconds: float) -> None:
         """Record the duration and status of an HTTP request."""

@@ -7,7 +7,7 @@ leader or members changed or leases were lost. `connection` handles the individu
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import hdrs, web
 
@@ -19,12 +19,6 @@ from holdfast_coordinator.http.stream.connection import (
     StreamConnection,
     StreamContext,
 )
-
-if TYPE_CHECKING:
-    from holdfast_coordinator.http.routes.handler_context import HandlerContext
-    from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-    from holdfast_coordinator.http.server.rate_limits import RateLimiter
-    from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 CLOSE_TIMEOUT_SECONDS: Final = 1.0
 """Time allowed for a client to acknowledge a WebSocket close, so that dead clients cannot delay shutdown."""
@@ -42,15 +36,9 @@ SESSIONS_PER_ITERATION: Final = 2_000
 class StreamEndpoint:
     """The handler of a node's WebSocket endpoint, which tracks all open connections."""
 
-    def __init__(
-        self,
-        context: HandlerContext,
-        rates: RateLimiter,
-        watchers: WatcherRegistry,
-        timeouts: StreamTimeouts,
-    ) -> None:
-        self._node = context.node
-        self._shared = StreamContext(context, rates, watchers, timeouts)
+    def __init__(self, shared: StreamContext) -> None:
+        self._node = shared.context.node
+        self._shared = shared
         self._connections: set[StreamConnection] = set()
         self._losses = self._losses_notified = self._node.machine.losses
         self._leader = self._node.leader

@@ -78,6 +78,11 @@ class Scope:
         self.outer = outer
         self.budget = budget
 
+    def declare(self, names: list[str], values: list[Value]) -> None:
+        """Bind local variables in order; those without a value are nil."""
+        for number, name in enumerate(names):
+            self.names[name] = values[number] if number < len(values) else None
+
     def find(self, name: str) -> Scope | None:
         """Return the innermost scope that defines `name`, or None."""
         scope: Scope | None = self
@@ -121,10 +126,8 @@ def compile_script(script: bytes) -> Script:
 def normalize_tokens(script: bytes) -> tuple[tuple[str, Value], ...]:
     """Return a script's tokens for comparison, ignoring whitespace, comments, quote style and the case of strings."""
     return tuple(
-        [
-            (token.text, token.value.lower() if isinstance(token.value, bytes) else token.value)
-            for token in _tokenize(script)
-        ]
+        (token.text, token.value.lower() if isinstance(token.value, bytes) else token.value)
+        for token in _tokenize(script)
     )
 
 
@@ -203,32 +206,29 @@ class _Parser:
         self._position += found
         return found
 
+    def _syntax_error(self, detail: str) -> LuaError:
+        return LuaError(f"line {self._lookahead.line}: {detail}")
+
     def _expect_token(self, text: str) -> None:
         if not self._accept_token(text):
-            raise LuaError(
-                f"line {self._lookahead.line}: {text!r} is expected near {self._lookahead.text!r}"
-            )
+            raise self._syntax_error(f"{text!r} is expected near {self._lookahead.text!r}")
 
     def _parse_name(self) -> str:
         if self._lookahead.kind != "name":
-            raise LuaError(
-                f"line {self._lookahead.line}: a name is expected near {self._lookahead.text!r}"
-            )
+            raise self._syntax_error(f"a name is expected near {self._lookahead.text!r}")
         return self._consume_token().text
 
     def _increase_depth(self) -> None:
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise LuaError(f"line {self._lookahead.line}: the script is nested too deeply")
+            raise self._syntax_error("the script is nested too deeply")
 
     # -- statements --------------------------------------------------------------------------------------------------------
 
     def parse_script(self) -> Block:
         block = self._parse_block()
         if self._lookahead.kind != "end":
-            raise LuaError(
-                f"line {self._lookahead.line}: {self._lookahead.text!r} is not expected here"
-            )
+            raise self._syntax_error(f"{self._lookahead.text!r} is not expected here")
         return block
 
     def _parse_block(self) -> Block:
@@ -267,7 +267,7 @@ class _Parser:
         if self._accept_token("break"):
             return _break
         if self._is_next_token("function"):
-            raise LuaError(f"line {self._lookahead.line}: only local functions are supported")
+            raise self._syntax_error("only local functions are supported")
         return self._parse_assignment_or_call()
 
     def _parse_local(self) -> Statement:
@@ -284,16 +284,7 @@ class _Parser:
             names.append(self._parse_name())
         values = self._parse_expressions() if self._accept_token("=") else []
 
-        if len(names) == len(values) == 1:
-            (name,), (value,) = names, values
-            return lambda scope: scope.names.__setitem__(name, value.one(scope))
-
-        def declare(scope: Scope) -> None:
-            found = _evaluate_all(values, scope)
-            for number, name in enumerate(names):
-                scope.names[name] = found[number] if number < len(found) else None
-
-        return declare
+        return lambda scope: scope.declare(names, _evaluate_all(values, scope))
 
     def _parse_if(self) -> Statement:
         branches: list[tuple[Expression, Block]] = []
@@ -483,8 +474,7 @@ class _Parser:
         def make(scope: Scope) -> Value:
             def function(arguments: list[Value]) -> list[Value]:
                 inner = Scope(scope, scope.budget)
-                for number, name in enumerate(names):
-                    inner.names[name] = arguments[number] if number < len(arguments) else None
+                inner.declare(names, arguments)
                 try:
                     _run_block(block, inner)
                 except BlockExit as left:
@@ -518,10 +508,8 @@ class _Parser:
             elif self._accept_token(":"):
                 method: Value = self._parse_name().encode()
                 self.names.add("string")  # ("text"):len()
-                expression, assign = (
-                    _compile_method_call(expression, method, self._parse_arguments()),
-                    None,
-                )
+                expression = _compile_method_call(expression, method, self._parse_arguments())
+                assign = None
             elif self._is_next_token("(", "{") or self._lookahead.kind == "text":
                 expression, assign = _compile_call(expression, self._parse_arguments()), None
             else:
@@ -612,8 +600,7 @@ def _compile_generic_for(names: list[str], over: list[Expression], block: Block)
                 return
             control = values[0]
             inner = Scope(scope, scope.budget)
-            for number, name in enumerate(names):
-                inner.names[name] = values[number] if number < len(values) else None
+            inner.declare(names, values)
             if not _run_iteration(block, inner):
                 return
 
@@ -671,11 +658,8 @@ def _apply_operator(operator: str, a: Value, b: Value, budget: StepBudget) -> Va
 
 def _compile_variable(name: str) -> tuple[Expression, Callable[[Scope, Value], None]]:
     def read(scope: Scope) -> Value:
-        around: Scope | None = scope
-        while around is not None:
-            if name in around.names:
-                return around.names[name]
-            around = around.outer
+        if (found := scope.find(name)) is not None:
+            return found.names[name]
         raise LuaError(
             f"{name!r} is not defined: the Redis port supports only the subset of Lua that lock clients use"
         )
