@@ -23,32 +23,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter, pysyncobj_adapter
+from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter
 from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
-from holdfast_coordinator.raft.core.messages import (
-    ENTRY_ADMIT,
-    Ack,
-    AdmitDirectoryRequest,
-    AdmittedDirectories,
-    Append,
-    LeadershipTransferRequest,
-    MemberChangeRequest,
-    MemberChangeResponse,
-    MembershipNotice,
-    Message,
-    PreVote,
-    PreVoteRequest,
-    SnapshotChunk,
-    SnapshotOffer,
-    SnapshotResponse,
-    TermNotice,
-    TimeoutNow,
-    Vote,
-    VoteRequest,
-)
 from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Replica
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -108,7 +87,7 @@ class Kernel:
         self.stats = replica.stats
         self.to_disconnect = self._admission.to_disconnect
         """Removed or replaced peers whose connections the caller must close."""
-        self.change_responses: dict[int, MemberChangeResponse | None] = {}
+        self.change_responses: dict[int, messages.MemberChangeResponse | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
         restored = None if snapshots is None else recovery.recover(journal, snapshots)
         members = None
@@ -121,7 +100,7 @@ class Kernel:
             self._raft.advance_to_snapshot(restored.info.index)
         self._membership.load_from_log(members, journal[:])
         for command, index, _ in journal[:] if book is not None else ():
-            if command[:1] == ENTRY_ADMIT:
+            if command[:1] == messages.ENTRY_ADMIT:
                 self._admission.on_entry_appended(index, command)
 
     def _open_raft(self) -> pysyncobj_adapter.Raft:
@@ -287,50 +266,50 @@ class Kernel:
         if self._replication.unblock_peer(peer):
             self._is_tick_due = True
 
-    def receive(self, peer: str, message: Message) -> bool:
+    def receive(self, peer: str, message: messages.Message) -> bool:
         """Handle a validated message from an authenticated peer, and return whether a tick is needed."""
         was_tick_due = self._is_tick_due
         self._prepare_library_call()
         match message:
-            case Append():
+            case messages.Append():
                 self._follower.on_append(peer, message)
                 if message.entries and not self._raft.is_leader:
                     self._is_tick_due = was_tick_due
-            case Ack():
+            case messages.Ack():
                 is_current = message.success and message.term == self._raft.term
                 self._replication.on_ack(peer, message)
                 if is_current and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
-            case VoteRequest():
+            case messages.VoteRequest():
                 self._election.on_vote_request(peer, message)
-            case Vote():
+            case messages.Vote():
                 self._election.on_vote(peer, message)
-            case TermNotice():
+            case messages.TermNotice():
                 self._replica.adopt_term(peer, message.term)
-            case PreVoteRequest():
+            case messages.PreVoteRequest():
                 self._election.on_pre_vote_request(peer, message)
-            case PreVote():
+            case messages.PreVote():
                 self._election.on_pre_vote(peer, message)
-            case TimeoutNow():
+            case messages.TimeoutNow():
                 self._election.on_timeout_now(peer, message)
-            case LeadershipTransferRequest():
+            case messages.LeadershipTransferRequest():
                 if message.term == self.term:
                     self.transfer_leadership()
-            case AdmitDirectoryRequest():
+            case messages.AdmitDirectoryRequest():
                 self.propose_admission(message.node, message.directory)
-            case AdmittedDirectories():
+            case messages.AdmittedDirectories():
                 for name, index, directory in message.admitted:
                     self._admission.on_entry_committed(name, index, directory)
-            case MembershipNotice():
+            case messages.MembershipNotice():
                 self._membership.on_membership_notice(message.configuration)
-            case MemberChangeRequest():
+            case messages.MemberChangeRequest():
                 self._membership.on_request(peer, message)
-            case MemberChangeResponse():
+            case messages.MemberChangeResponse():
                 if message.number in self.change_responses:
                     self.change_responses[message.number] = message
-            case SnapshotOffer() | SnapshotChunk():
+            case messages.SnapshotOffer() | messages.SnapshotChunk():
                 self._installer.on_snapshot(peer, message)
-            case SnapshotResponse():
+            case messages.SnapshotResponse():
                 self._replication.on_snapshot_response(peer, message)
         self._announce_leader()
         return True
@@ -358,7 +337,7 @@ class Kernel:
         self._membership.promote_learner_if_ready()
         self._is_tick_due = self._installer.installation is not None
 
-    def sync_and_send(self, deliver: Callable[[str, Sequence[Message]], None]) -> None:
+    def sync_and_send(self, deliver: Callable[[str, Sequence[messages.Message]], None]) -> None:
         """Send queued appends, sync the journal, then send the messages that depend on durable state.
 
         Raises:
@@ -464,7 +443,7 @@ class Kernel:
             case "request_vote":
                 self._election.request_vote(peer, message)
             case "response_vote":
-                self._replica.send(peer, Vote(message["term"]))
+                self._replica.send(peer, messages.Vote(message["term"]))
             case "append_entries" if "serialized" in message:
                 self._replication.offer_snapshot(peer)
             case _:
@@ -490,11 +469,12 @@ class Kernel:
 
 
 def _deliver_by_peer(
-    queue: Sequence[tuple[str, Message]], deliver: Callable[[str, Sequence[Message]], None]
+    queue: Sequence[tuple[str, messages.Message]],
+    deliver: Callable[[str, Sequence[messages.Message]], None],
 ) -> None:
     """Deliver queued messages in order, as one batch per peer."""
-    by_peer: dict[str, list[Message]] = {}
+    by_peer: dict[str, list[messages.Message]] = {}
     for peer, message in queue:
         by_peer.setdefault(peer, []).append(message)
-    for peer, messages in by_peer.items():
-        deliver(peer, messages)
+    for peer, batch in by_peer.items():
+        deliver(peer, batch)
