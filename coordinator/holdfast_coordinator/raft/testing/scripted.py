@@ -23,10 +23,6 @@ class ScriptedEngine:
         self.moved: dict[str, tuple[str, int]] = {}
         self.applied_index = 0
         self.leader_commit_index: int | None = None
-        self.members_index = 0
-        self.match_index: Mapping[str, int] = {}
-        self.rejected: Mapping[str, int] = {}
-        self.storage = StorageStatus()
         self.members: tuple[Member, ...] = ()
 
     @property
@@ -50,9 +46,29 @@ class ScriptedEngine:
         return self.log.committed
 
     @property
+    def match_index(self) -> Mapping[str, int]:
+        """The peers' replication progress, which is always empty in this fake."""
+        return {}
+
+    @property
     def connected_peers(self) -> frozenset[str]:
         """The names of all other nodes attached to the shared log."""
         return frozenset(self.log.engines) - {self.name}
+
+    @property
+    def rejected(self) -> Mapping[str, int]:
+        """Counts of rejected peer messages, which are always empty in this fake."""
+        return {}
+
+    @property
+    def storage(self) -> StorageStatus:
+        """Journal and snapshot statistics, which are always zero in this fake."""
+        return StorageStatus()
+
+    @property
+    def members_index(self) -> int:
+        """The log index of the membership entry, which is always 0 in this fake."""
+        return 0
 
     async def start(self) -> None:
         """Start the fake engine, which has nothing to open."""
