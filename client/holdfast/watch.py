@@ -10,18 +10,11 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from holdfast import errors
 from holdfast.connection import retry
 from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
-from holdfast.errors import (
-    BadRequest,
-    HoldfastError,
-    NoLongerKept,
-    Refused,
-    Unreachable,
-    Unsuitable,
-)
 from holdfast.results.records import Record, Restarted
 
 if TYPE_CHECKING:
@@ -38,7 +31,7 @@ IDLE_TIMEOUT_SECONDS: Final = 25.0
 """The silence after which a feed counts as dead: two missed heartbeats of 10 s, and a margin."""
 
 
-class NoEvents(Unsuitable, Refused):
+class NoEvents(errors.Unsuitable, errors.Refused):
     """The store has no event log. The error is also a `Refused`, for compatibility with version 0.1.0."""
 
 
@@ -74,11 +67,11 @@ class EventSource:
         self._draw = draw
         self._policy = retry.RetryPolicy()
 
-    def failed(self, error: NotSent | NoResponse) -> Unreachable:
+    def failed(self, error: NotSent | NoResponse) -> errors.Unreachable:
         """Record a failed attempt and return the error to raise if no retry follows."""
         if isinstance(error, NoResponse):
             self._lasting_failures = 0
-            return Unreachable(str(error))
+            return errors.Unreachable(str(error))
         self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
         return unreachable_error(error)
 
@@ -175,9 +168,9 @@ class Watch:
             return
         try:
             records = await feed.read(IDLE_TIMEOUT_SECONDS)
-        except NoLongerKept as error:
+        except errors.NoLongerKept as error:
             self._handle_gap(error.detail, error.first_revision)
-        except (NoResponse, Refused):
+        except (NoResponse, errors.Refused):
             self._fail_over()
         else:
             self._failures = 0
@@ -201,7 +194,7 @@ class Watch:
             if not await source.pause(FailureKind.UNKNOWN, self._failures, give_up_at):
                 raise problem
 
-    async def _try_open_feed(self, endpoint: str) -> HoldfastError | None:
+    async def _try_open_feed(self, endpoint: str) -> errors.HoldfastError | None:
         """Open a feed at one endpoint; return an error that allows failover, and raise one that does not."""
         try:
             feed = await self._source.transport.open_feed(
@@ -209,10 +202,10 @@ class Watch:
             )
         except (NotSent, NoResponse) as failed:
             return self._source.failed(failed)
-        except NoLongerKept as error:
+        except errors.NoLongerKept as error:
             self._handle_gap(error.detail, error.first_revision)
-        except Refused as error:
-            if self._has_begun and isinstance(error, BadRequest):  # restored from a backup
+        except errors.Refused as error:
+            if self._has_begun and isinstance(error, errors.BadRequest):  # restored from a backup
                 self._handle_gap("the cluster's revisions restarted, as after a restore", 0)
             elif error.status >= 429:
                 return error
@@ -240,7 +233,7 @@ class Watch:
     def _handle_gap(self, detail: str, first_revision: int) -> None:
         self._close_feed()
         if not self._restart:
-            raise NoLongerKept(
+            raise errors.NoLongerKept(
                 f"events were dropped before this watch received them: {detail}",
                 detail=detail,
                 first_revision=first_revision,

@@ -34,12 +34,8 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolder
+from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
-from holdfast.sessions.holds import (
-    NOT_HELD_AFTER_FORK_MESSAGE,
-    NOT_HELD_MESSAGE,
-    report_nothing_released,
-)
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 
 if TYPE_CHECKING:
@@ -336,12 +332,12 @@ class Client(BlockingClusterCalls):
         thread = self._loop_thread_if_running()
         if thread is None:
             found: Grant | str = (
-                NOT_HELD_MESSAGE if not self._is_child else NOT_HELD_AFTER_FORK_MESSAGE
+                holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
             found = thread.client._holds.find_grant_to_release(key, self._holder())
         if thread is None or isinstance(found, str):
-            report_nothing_released(key, str(found))
+            holds.report_nothing_released(key, str(found))
             return False
         if failed:
             found.mark_failed()

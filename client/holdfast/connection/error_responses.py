@@ -4,18 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast import wire
+from holdfast import errors, wire
 from holdfast.connection.transport import (
     Response,
-)
-from holdfast.errors import (
-    BadRequest,
-    HoldfastError,
-    LimitReached,
-    NoLongerKept,
-    NotAllowed,
-    PayloadMismatch,
-    Refused,
 )
 from holdfast.keys import describe_keys
 from holdfast.results.locks import MS_PER_SECOND
@@ -33,7 +24,7 @@ def error_status(response: Response) -> int:
     return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
 
 
-def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> HoldfastError:
+def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> errors.HoldfastError:
     """Build the exception that corresponds to a definite error response."""
     body: Any = response.body
     code = response.code or ""
@@ -44,15 +35,15 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> Holdf
     status = error_status(response)
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         field = body.get("field")
-        return BadRequest(message, code=code, detail=detail, status=status, field=field)
+        return errors.BadRequest(message, code=code, detail=detail, status=status, field=field)
     if code == wire.Code.PAYLOAD_MISMATCH:
         message = f"{describe_keys(keys[:1])} was first used with different arguments; a new request needs its own key"
-        return PayloadMismatch(message, code=code, detail=detail, status=status)
+        return errors.PayloadMismatch(message, code=code, detail=detail, status=status)
     if status in (401, 403):
-        return NotAllowed(message, code=code, detail=detail, status=status)
+        return errors.NotAllowed(message, code=code, detail=detail, status=status)
     if code == wire.Code.LIMIT_REACHED:
         after_ms = body.get("retry_after_ms")
-        return LimitReached(
+        return errors.LimitReached(
             message,
             code=code,
             detail=detail,
@@ -62,5 +53,7 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> Holdf
         )
     if code == wire.Code.NO_LONGER_KEPT:
         first = int(body.get("first_revision") or 0)
-        return NoLongerKept(message, code=code, detail=detail, status=status, first_revision=first)
-    return Refused(message, code=code, detail=detail, status=status)
+        return errors.NoLongerKept(
+            message, code=code, detail=detail, status=status, first_revision=first
+        )
+    return errors.Refused(message, code=code, detail=detail, status=status)

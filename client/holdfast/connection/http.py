@@ -15,11 +15,7 @@ import aiohttp
 import msgpack
 
 from holdfast import wire
-from holdfast.connection.connect_errors import (
-    CONNECT_ERRORS,
-    classify_connect_error,
-    classify_probe_error,
-)
+from holdfast.connection import connect_errors
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
@@ -157,7 +153,7 @@ class HttpTransport:
                 body = decode_body(response.content_type, raw)
                 return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            if not isinstance(error, (*CONNECT_ERRORS, TimeoutError)):
+            if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _attempt_error(endpoint, error, seconds) from error
 
@@ -176,12 +172,12 @@ class HttpTransport:
                     session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
                 ):
                     await _read_body(response, RESPONSE_BYTES_MAX)
-            except CONNECT_ERRORS as error:
-                raise classify_connect_error(endpoint, error) from error
+            except connect_errors.CONNECT_ERRORS as error:
+                raise connect_errors.classify_connect_error(endpoint, error) from error
             except TimeoutError as error:
                 raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
             except (aiohttp.ClientError, OSError, ValueError) as error:
-                raise classify_probe_error(endpoint, error, self._tls) from error
+                raise connect_errors.classify_probe_error(endpoint, error, self._tls) from error
         self._probed.add(endpoint)
 
     async def open_feed(
@@ -290,8 +286,8 @@ def response_from_http(
 
 
 def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
-    if isinstance(error, CONNECT_ERRORS):
-        return classify_connect_error(endpoint, error)
+    if isinstance(error, connect_errors.CONNECT_ERRORS):
+        return connect_errors.classify_connect_error(endpoint, error)
     if isinstance(error, TimeoutError):
         return NoResponse(f"{endpoint} did not respond within {seconds:.3g} s")
     return NoResponse(f"{endpoint}: {type(error).__name__}: {error}")

@@ -26,13 +26,8 @@ from sqlalchemy import BigInteger, CheckConstraint, Column, MetaData, String, Ta
 from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast import wire
-from holdfast.fencing import checked_fence, checked_keys, refusals_told
-from holdfast.fencing.statements import (
-    DIALECTS,
-    FenceTable,
-    render_statement,
-    unsupported_database_error,
-)
+from holdfast.fencing import checked_fence, checked_keys, refusals_told, statements
+from holdfast.fencing.statements import FenceTable
 from holdfast.fencing.transactions import refuse_async, within_transaction
 
 if TYPE_CHECKING:
@@ -64,7 +59,7 @@ def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sql
         return sqlite.insert(table)
     if name == "postgresql":
         return postgresql.insert(table)
-    raise unsupported_database_error(name)
+    raise statements.unsupported_database_error(name)
 
 
 def fences_table(metadata: MetaData, name: str = "fences") -> Table:
@@ -148,11 +143,11 @@ class SqlGuard:
 
     def _floors(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect
-        if dialect.name not in DIALECTS:
-            raise unsupported_database_error(dialect.name)
+        if dialect.name not in statements.DIALECTS:
+            raise statements.unsupported_database_error(dialect.name)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
-            statement, parameters = render_statement(
+            statement, parameters = statements.render_statement(
                 template,
                 values,
                 table=dialect.identifier_preparer.format_table(self._table),

@@ -15,22 +15,7 @@ from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, problem_from_refusal
 from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
-from holdfast.table.outcomes import (
-    Cancelled,
-    Checkpointed,
-    Closed,
-    Completed,
-    Detached,
-    ForceReleased,
-    Granted,
-    Outcome,
-    Refused,
-    Released,
-    Renewed,
-    Resolved,
-    SessionOpened,
-    Withdrawn,
-)
+from holdfast.table import outcomes
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -54,7 +39,7 @@ class Call:
 
     body: type[msgspec.Struct]
     operation: Callable[[Any, Callable[[], str], Limits], Operation]
-    success: type[Outcome]
+    success: type[outcomes.Outcome]
     answer: Callable[[Any], msgspec.Struct]
     status: int = 200
 
@@ -72,7 +57,7 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
         Call(
             bodies.OpenBody,
             operations.open_session,
-            SessionOpened,
+            outcomes.SessionOpened,
             lambda outcome: views.SessionView(
                 outcome.session, outcome.ttl_ms, outcome.remaining_ms
             ),
@@ -81,50 +66,50 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
         Call(
             RenewBody,
             _from_body_only(operations.renew_session),
-            Renewed,
+            outcomes.Renewed,
             lambda outcome: views.RenewedView(outcome.remaining_ms, list(outcome.forced)),
         ),
         Call(
             CloseBody,
             _from_body_only(operations.close_session),
-            Closed,
+            outcomes.Closed,
             lambda outcome: views.SessionClosedView(list(outcome.released)),
         ),
-        Call(bodies.AcquireBody, operations.acquire, Granted, views.grant_view),
+        Call(bodies.AcquireBody, operations.acquire, outcomes.Granted, views.grant_view),
         Call(
             bodies.ReleaseBody,
             _from_body_only(operations.release),
-            Released,
+            outcomes.Released,
             lambda _: views.ReleasedView(released=True),
         ),
         Call(
             bodies.CompleteBody,
             _from_body_only(operations.complete),
-            Completed,
+            outcomes.Completed,
             lambda outcome: views.CompletedView(True, outcome.remaining_ms),
         ),
         Call(
             bodies.CheckpointBody,
             _from_body_only(operations.checkpoint),
-            Checkpointed,
+            outcomes.Checkpointed,
             lambda _: views.CheckpointWritten(written=True),
         ),
         Call(
             bodies.CancelBody,
             _from_body_only(operations.cancel),
-            Cancelled,
+            outcomes.Cancelled,
             lambda outcome: views.CancelledView(outcome.released),
         ),
         Call(
             bodies.ForceReleaseBody,
             _from_body_only(operations.force_release),
-            ForceReleased,
+            outcomes.ForceReleased,
             lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
         ),
         Call(
             bodies.ResolveBody,
             _from_body_only(operations.resolve),
-            Resolved,
+            outcomes.Resolved,
             lambda outcome: views.ResolvedView(outcome.resolved),
         ),
     )
@@ -146,14 +131,14 @@ def check_field_types(request: Request) -> Request:
         bodies.refuse_invalid(str(error))
 
 
-def problem_for_outcome(outcome: Outcome, session_ref: Callable[[str], str]) -> Problem:
+def problem_for_outcome(outcome: outcomes.Outcome, session_ref: Callable[[str], str]) -> Problem:
     """Convert an unsuccessful table outcome to the error response for the caller."""
-    if isinstance(outcome, Refused):
+    if isinstance(outcome, outcomes.Refused):
         return problem_from_refusal(outcome, session_ref)
-    if isinstance(outcome, Withdrawn):
+    if isinstance(outcome, outcomes.Withdrawn):
         detail = "this node was cut off from the leader during the wait; the lock was not acquired; retry"
         return Problem(Code.NO_LEADER, detail)
-    if isinstance(outcome, Detached):
+    if isinstance(outcome, outcomes.Detached):
         detail = (
             "a retry with the same request id superseded this waiting request; use its response"
         )

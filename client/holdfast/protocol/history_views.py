@@ -9,14 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast.protocol.views import (
-    CheckpointView,
-    ClosureView,
-    HolderView,
-    PreviousView,
-    QueuedView,
-    lock_state,
-)
+from holdfast.protocol import views
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -77,7 +70,7 @@ class BlockerView(msgspec.Struct, frozen=True):
     context: str | None
 
 
-class ExplainedWaiter(QueuedView, frozen=True):
+class ExplainedWaiter(views.QueuedView, frozen=True):
     """A waiter in an explain response, with the holds that block it."""
 
     waits_for: list[BlockerView]
@@ -103,12 +96,12 @@ class ExplanationView(msgspec.Struct, frozen=True):
     """The response to an explain request: the state of a lock and the holds that block each waiter."""
 
     key: str
-    holders: list[HolderView]
+    holders: list[views.HolderView]
     waiters: list[ExplainedWaiter]
     queue_length: int
-    closed: ClosureView | None
-    checkpoint: CheckpointView | None
-    previous: PreviousView | None
+    closed: views.ClosureView | None
+    checkpoint: views.CheckpointView | None
+    previous: views.PreviousView | None
     grants: GrantStatistics
     late_writes: list[LateWriteView] = []
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -152,7 +145,7 @@ def explanation_view(
     explanation: Explanation, session_ref: Callable[[str], str], waiters_shown_max: int
 ) -> ExplanationView:
     """Convert the lock table's explanation of a key to a response that hides session ids."""
-    lock = lock_state(explanation.lock, session_ref, waiters_shown_max)
+    lock = views.lock_state(explanation.lock, session_ref, waiters_shown_max)
     # The machine explains the head of the queue; its bound may be smaller than ours.
     explained = zip(lock.waiters, explanation.blockers, strict=False)
     figures = GrantStatistics(
@@ -175,7 +168,7 @@ def explanation_view(
 
 
 def _explain_waiter(
-    waiter: QueuedView, blockers: Iterable[Blocker], session_ref: Callable[[str], str]
+    waiter: views.QueuedView, blockers: Iterable[Blocker], session_ref: Callable[[str], str]
 ) -> ExplainedWaiter:
     waits_for = [
         BlockerView(each.key, each.token, session_ref(each.session), each.owner, each.context)

@@ -11,24 +11,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
-from holdfast.table.operations import (
-    DEFAULT_TERMS,
-    Acquire,
-    Attempt,
-    Cancel,
-    Checkpoint,
-    CloseSession,
-    Complete,
-    CompleteKeys,
-    ForceRelease,
-    OpenSession,
-    Release,
-    ReleaseWithOutcome,
-    RenewSession,
-    Resolve,
-    ResolveDone,
-    Terms,
-)
+from holdfast.table import operations
+from holdfast.table.operations import DEFAULT_TERMS, Acquire, Attempt, Complete, Release, Terms
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -102,21 +86,21 @@ class ReadHistory:
 
 def open_session(
     body: bodies.OpenBody, new_session: Callable[[], str], limits: Limits
-) -> OpenSession:
+) -> operations.OpenSession:
     """Build a validated `OpenSession`, calling `new_session` for an id if the body has none."""
     session = new_session() if body.session is None else fields.validate_session_id(body.session)
     fields.validate_ttl(body.ttl_ms, limits)
-    return OpenSession(session, body.ttl_ms, fields.validate_owner(body.owner))
+    return operations.OpenSession(session, body.ttl_ms, fields.validate_owner(body.owner))
 
 
-def renew_session(body: bodies.SessionBody) -> RenewSession:
+def renew_session(body: bodies.SessionBody) -> operations.RenewSession:
     """Build a validated `RenewSession` from a request body."""
-    return RenewSession(fields.validate_session_id(body.session))
+    return operations.RenewSession(fields.validate_session_id(body.session))
 
 
-def close_session(body: bodies.SessionBody) -> CloseSession:
+def close_session(body: bodies.SessionBody) -> operations.CloseSession:
     """Build a validated `CloseSession` from a request body."""
-    return CloseSession(fields.validate_session_id(body.session))
+    return operations.CloseSession(fields.validate_session_id(body.session))
 
 
 # -- locks -----------------------------------------------------------------------------------------------------------------
@@ -201,7 +185,7 @@ def release(body: bodies.ReleaseBody) -> Release:
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.outcome is None:
         return Release(session, token)
-    return ReleaseWithOutcome(session, token, body.outcome)
+    return operations.ReleaseWithOutcome(session, token, body.outcome)
 
 
 def complete(body: bodies.CompleteBody) -> Complete:
@@ -211,7 +195,7 @@ def complete(body: bodies.CompleteBody) -> Complete:
     if body.keys is None:
         return Complete(session, token, body.result, body.retain_ms)
     keys = fields.validate_keys(body.keys, wire.KEYS_PER_ACQUIRE_MAX)
-    return CompleteKeys(session, token, body.result, body.retain_ms, keys)
+    return operations.CompleteKeys(session, token, body.result, body.retain_ms, keys)
 
 
 def _check_done_record(result: str, retain_ms: int) -> None:
@@ -219,12 +203,12 @@ def _check_done_record(result: str, retain_ms: int) -> None:
     fields.validate_payload("result", result, wire.RESULT_BYTES_MAX)
 
 
-def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
+def checkpoint(body: bodies.CheckpointBody) -> operations.Checkpoint:
     """Build a validated `Checkpoint` from a request body."""
     value = fields.validate_payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
     if body.number is not None:
         fields.validate_range("number", body.number, 1, wire.INTEGER_MAX)
-    return Checkpoint(
+    return operations.Checkpoint(
         fields.validate_session_id(body.session),
         fields.validate_token(body.token),
         value,
@@ -232,10 +216,10 @@ def checkpoint(body: bodies.CheckpointBody) -> Checkpoint:
     )
 
 
-def cancel(body: bodies.CancelBody) -> Cancel:
+def cancel(body: bodies.CancelBody) -> operations.Cancel:
     """Build a validated `Cancel` from a request body."""
     fields.validate_request_id(body.request_id)
-    return Cancel(fields.validate_session_id(body.session), body.request_id)
+    return operations.Cancel(fields.validate_session_id(body.session), body.request_id)
 
 
 def validate_late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
@@ -249,27 +233,27 @@ def validate_late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
 # -- what an operator does -------------------------------------------------------------------------------------------------
 
 
-def force_release(body: bodies.ForceReleaseBody) -> ForceRelease:
+def force_release(body: bodies.ForceReleaseBody) -> operations.ForceRelease:
     """Build a validated `ForceRelease` from a request body."""
     token = None if body.token is None else fields.validate_token(body.token)
-    return ForceRelease(
+    return operations.ForceRelease(
         fields.validate_key("key", body.key),
         token,
         *_validate_reason_and_operator(body.reason, body.operator),
     )
 
 
-def resolve(body: bodies.ResolveBody) -> Resolve:
+def resolve(body: bodies.ResolveBody) -> operations.Resolve:
     """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
     key, token = fields.validate_key("key", body.key), fields.validate_token(body.token)
     reason, operator = _validate_reason_and_operator(body.reason, body.operator)
     if body.result is None:
         if body.retain_ms is not None:
             raise bad_request("retain_ms", "requires result; without a result the key is reopened")
-        return Resolve(key, token, reason, operator)
+        return operations.Resolve(key, token, reason, operator)
     retain_ms = wire.RETAIN_MS_MAX if body.retain_ms is None else body.retain_ms
     _check_done_record(body.result, retain_ms)
-    return ResolveDone(key, token, reason, operator, body.result, retain_ms)
+    return operations.ResolveDone(key, token, reason, operator, body.result, retain_ms)
 
 
 def _validate_reason_and_operator(reason: str, operator: str) -> tuple[str, str]:

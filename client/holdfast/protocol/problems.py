@@ -11,14 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.protocol.views import (
-    ClosureView,
-    DeadlockEdgeView,
-    HolderView,
-    closure_view,
-    deadlock_edge_view,
-    holder_view,
-)
+from holdfast.protocol import views
 from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.outcomes import Overloaded
 from holdfast.wire import Code
@@ -80,11 +73,11 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
     field: str | None = None
     limit: str | None = None
     ended: str | None = None
-    holders: list[HolderView] | None = None
+    holders: list[views.HolderView] | None = None
     holder_count: int | None = None
     queue_length: int | None = None
-    closed: ClosureView | None = None
-    cycle: list[DeadlockEdgeView] | None = None
+    closed: views.ClosureView | None = None
+    cycle: list[views.DeadlockEdgeView] | None = None
     first_revision: int | None = None
     retry_after_ms: int | None = None
 
@@ -100,11 +93,11 @@ class Problem(Exception):
         field: str | None = None,
         limit: str | None = None,
         ended: str | None = None,
-        holders: list[HolderView] | None = None,
+        holders: list[views.HolderView] | None = None,
         holder_count: int | None = None,
         queue_length: int | None = None,
-        closed: ClosureView | None = None,
-        cycle: list[DeadlockEdgeView] | None = None,
+        closed: views.ClosureView | None = None,
+        cycle: list[views.DeadlockEdgeView] | None = None,
         first_revision: int | None = None,
         retry_after_ms: int | None = None,
         headers: Mapping[str, str] | None = None,
@@ -169,12 +162,12 @@ def problem_from_refusal(refused: Refused, session_ref: Callable[[str], str]) ->
         field=refused.field,
         limit=refused.limit,
         ended=refused.ended,
-        holders=[holder_view(h, session_ref) for h in listed] if held else None,
+        holders=[views.holder_view(h, session_ref) for h in listed] if held else None,
         holder_count=count if count > REPORTED_HOLDERS_MAX else None,
         queue_length=refused.queue_length if held else None,
-        closed=closure_view(refused.closed) if refused.closed is not None else None,
+        closed=views.closure_view(refused.closed) if refused.closed is not None else None,
         cycle=[
-            deadlock_edge_view(step, session_ref)
+            views.deadlock_edge_view(step, session_ref)
             for step in refused.cycle[:REPORTED_CYCLE_EDGES_MAX]
         ]
         or None,

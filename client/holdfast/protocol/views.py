@@ -12,16 +12,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.table.outcomes import (
-        ClosedView,
-        DeadlockEdge,
-        Granted,
-        Holder,
-        LockView,
-        Previous,
-        StoredCheckpoint,
-        WaiterView,
-    )
+    from holdfast.table import outcomes
 
 T = TypeVar("T")
 
@@ -290,7 +281,7 @@ class MemberRemoved(msgspec.Struct, frozen=True):
     removed: str
 
 
-def holder_view(holder: Holder, session_ref: Callable[[str], str]) -> HolderView:
+def holder_view(holder: outcomes.Holder, session_ref: Callable[[str], str]) -> HolderView:
     """Convert a holder to its response form, hiding its session id."""
     return HolderView(
         holder.token,
@@ -304,7 +295,7 @@ def holder_view(holder: Holder, session_ref: Callable[[str], str]) -> HolderView
     )
 
 
-def queued_view(waiter: WaiterView, session_ref: Callable[[str], str]) -> QueuedView:
+def queued_view(waiter: outcomes.WaiterView, session_ref: Callable[[str], str]) -> QueuedView:
     """Convert a waiter to its response form, hiding its session id."""
     return QueuedView(
         session_ref(waiter.session),
@@ -318,7 +309,7 @@ def queued_view(waiter: WaiterView, session_ref: Callable[[str], str]) -> Queued
     )
 
 
-def previous_view(previous: Previous | None) -> PreviousView | None:
+def previous_view(previous: outcomes.Previous | None) -> PreviousView | None:
     """Convert the record of a previous hold, if any, to its response form."""
     if previous is None:
         return None
@@ -327,12 +318,12 @@ def previous_view(previous: Previous | None) -> PreviousView | None:
     )
 
 
-def checkpoint_view(note: StoredCheckpoint | None) -> CheckpointView | None:
+def checkpoint_view(note: outcomes.StoredCheckpoint | None) -> CheckpointView | None:
     """Convert a stored checkpoint, if any, to its response form."""
     return None if note is None else CheckpointView(note.token, note.value)
 
 
-def closure_view(closed: ClosedView) -> ClosureView:
+def closure_view(closed: outcomes.ClosedView) -> ClosureView:
     """Convert a closed key to its response form."""
     return ClosureView(
         closed.key, closed.by, closed.token, closed.ended, closed.remaining_ms, closed.result
@@ -340,7 +331,7 @@ def closure_view(closed: ClosedView) -> ClosureView:
 
 
 def deadlock_edge_view(
-    blocked: DeadlockEdge, session_ref: Callable[[str], str]
+    blocked: outcomes.DeadlockEdge, session_ref: Callable[[str], str]
 ) -> DeadlockEdgeView:
     """Convert an edge of a deadlock cycle to its response form, hiding its session id."""
     return DeadlockEdgeView(
@@ -348,7 +339,9 @@ def deadlock_edge_view(
     )
 
 
-def lock_state(lock: LockView, session_ref: Callable[[str], str], shown_max: int) -> LockState:
+def lock_state(
+    lock: outcomes.LockView, session_ref: Callable[[str], str], shown_max: int
+) -> LockState:
     """Convert the state of a key to a response that lists at most `shown_max` holders and waiters each."""
     return LockState(
         lock.key,
@@ -367,7 +360,7 @@ def holder_count(count: int, shown_max: int) -> int | msgspec.UnsetType:
     return count if count > shown_max else msgspec.UNSET
 
 
-def grant_view(granted: Granted) -> GrantView:
+def grant_view(granted: outcomes.Granted) -> GrantView:
     """Convert a grant to the response of an acquire."""
     keys = granted.keys
     fence = granted.fence

@@ -12,14 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from holdfast.reading import spelling
-from holdfast.reading.text_encoding import (
-    HEAD_BYTES,
-    NotText,
-    decode_text,
-    detect_encoding,
-    looks_like_utf16,
-)
+from holdfast.reading import spelling, text_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -34,7 +27,7 @@ def open_text_file(path: Path) -> Iterator[io.TextIOWrapper]:
     Undecodable bytes become surrogates. Opening may raise `NotText` or `OSError`.
     """
     with path.open("rb") as file:
-        encoding = detect_encoding(file.read(HEAD_BYTES))
+        encoding = text_encoding.detect_encoding(file.read(text_encoding.HEAD_BYTES))
     with path.open(encoding=encoding, errors="surrogateescape") as lines:
         yield lines
 
@@ -45,9 +38,9 @@ def strip_secret(data: bytes) -> bytes:
     A binary secret loses only trailing newlines. UTF-16 without a byte-order mark raises `NotText`.
     """
     try:
-        text = spelling.strip_invisible(decode_text(data))
-    except NotText:
-        if looks_like_utf16(data):
+        text = spelling.strip_invisible(text_encoding.decode_text(data))
+    except text_encoding.NotText:
+        if text_encoding.looks_like_utf16(data):
             raise
     else:
         if text.isprintable():
@@ -66,7 +59,9 @@ def read_bytes(path: Path, bytes_max: int) -> bytes:
     with path.open("rb") as file:
         data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise NotText(f"has more than {bytes_max} bytes; check that this is the right file")
+        raise text_encoding.NotText(
+            f"has more than {bytes_max} bytes; check that this is the right file"
+        )
     return data
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
 
-from holdfast import wire
+from holdfast import table, wire
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
@@ -21,28 +21,6 @@ from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.views import closure_view, previous_view
 from holdfast.results import locks
 from holdfast.stores.base import DoneResult, RecordStore, Refusal, Store, StoreAcquire
-from holdfast.table import (
-    DEFAULT_TERMS,
-    Acquire,
-    Cancel,
-    Cancelled,
-    Checkpoint,
-    Closed,
-    CloseSession,
-    Complete,
-    Ended,
-    Granted,
-    Limits,
-    OpenSession,
-    Operation,
-    Outcome,
-    Previous,
-    Release,
-    Released,
-    Renewed,
-    RenewSession,
-    SessionOpened,
-)
 from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
 from holdfast.table.outcomes import Completed, Resolved
 
@@ -53,7 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast")
 
-LIMITS: Final = Limits()
+LIMITS: Final = table.Limits()
 
 STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
 UNSUPPORTED_CALL_MESSAGE: Final = (
@@ -110,19 +88,19 @@ class StoreTransport:
                 return single_node_status(self._store.name, await self._store.time_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _execute(self, operation: Operation) -> Outcome:
+    async def _execute(self, operation: table.Operation) -> table.Outcome:
         store = self._store
         match operation:
-            case OpenSession(session, ttl_ms, owner):
+            case table.OpenSession(session, ttl_ms, owner):
                 left_ms = await store.open_session(session, ttl_ms, owner)
-                return SessionOpened(session, ttl_ms, left_ms, created=True)
-            case RenewSession(session):
-                return Renewed(await store.renew(session))
-            case CloseSession(session):
-                return Closed(tuple(await store.close(session)))
-            case Acquire():
+                return table.SessionOpened(session, ttl_ms, left_ms, created=True)
+            case table.RenewSession(session):
+                return table.Renewed(await store.renew(session))
+            case table.CloseSession(session):
+                return table.Closed(tuple(await store.close(session)))
+            case table.Acquire():
                 granted = await store.acquire(self._build_acquire(operation))
-                return Granted(
+                return table.Granted(
                     granted.token,
                     granted.token,
                     granted.keys,
@@ -133,23 +111,23 @@ class StoreTransport:
                     granted.previous_horizon,
                     recovering=granted.recovering,
                 )
-            case Release(session, token):
+            case table.Release(session, token):
                 outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
                 await store.release(session, token, outcome)
-                return Released(token)
-            case Cancel(session, int(request_id)):
-                return Cancelled(await store.cancel(session, request_id))
-            case Cancel():
+                return table.Released(token)
+            case table.Cancel(session, int(request_id)):
+                return table.Cancelled(await store.cancel(session, request_id))
+            case table.Cancel():
                 raise _invalid_request_id()
-            case Complete():
+            case table.Complete():
                 return await self._complete(operation)
             case Resolve():
                 return await self._resolve(operation)
-            case Checkpoint():
+            case table.Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _complete(self, operation: Complete) -> Completed:
+    async def _complete(self, operation: table.Complete) -> Completed:
         store = self._require_record_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
         done = DoneResult(operation.result, operation.retain_ms)
@@ -172,13 +150,13 @@ class StoreTransport:
             )
         return Resolved(is_resolved)
 
-    def _build_acquire(self, operation: Acquire) -> StoreAcquire:
+    def _build_acquire(self, operation: table.Acquire) -> StoreAcquire:
         terms = operation.terms
         if terms.attempt is not None:
             self._require_record_store("it cannot run `once`, and no attempt was started")
         if (
-            terms is not DEFAULT_TERMS
-            and msgspec.structs.replace(terms, attempt=None) != DEFAULT_TERMS
+            terms is not table.DEFAULT_TERMS
+            and msgspec.structs.replace(terms, attempt=None) != table.DEFAULT_TERMS
         ):
             self._raise_unsupported(
                 "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
@@ -272,11 +250,11 @@ def _lock_body(lock: LockView) -> dict[str, Any]:
     }
 
 
-def _convert_previous_hold(previous: locks.Previous | None) -> Previous | None:
+def _convert_previous_hold(previous: locks.Previous | None) -> table.Previous | None:
     if previous is None:
         return None
     ended = cast("Ended", previous.ended)
-    return Previous(previous.token, ended, resolved=previous.resolved, failed=previous.failed)
+    return table.Previous(previous.token, ended, resolved=previous.resolved, failed=previous.failed)
 
 
 def _raise_session_required() -> NoReturn:

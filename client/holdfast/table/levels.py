@@ -21,15 +21,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.operations import (
-    Acquire,
-    CompleteKeys,
-    ForceReleaseWithin,
-    ReleaseWithOutcome,
-    ReplaceHold,
-    ResolveDone,
-    SetLease,
-)
+from holdfast.table import operations
+from holdfast.table.operations import Acquire
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,12 +48,12 @@ ATTEMPTS_LEVEL: Final = 5
 """The format level that adds attempts and failed holds, and lets a cancelled grant leave its keys unchanged."""
 
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
-    ForceReleaseWithin: 3,
-    SetLease: 3,
-    ReplaceHold: 3,
-    ReleaseWithOutcome: ATTEMPTS_LEVEL,
-    CompleteKeys: ATTEMPTS_LEVEL,
-    ResolveDone: ATTEMPTS_LEVEL,
+    operations.ForceReleaseWithin: 3,
+    operations.SetLease: 3,
+    operations.ReplaceHold: 3,
+    operations.ReleaseWithOutcome: ATTEMPTS_LEVEL,
+    operations.CompleteKeys: ATTEMPTS_LEVEL,
+    operations.ResolveDone: ATTEMPTS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

@@ -36,6 +36,7 @@ from holdfast.table import (
     holder_rules,
     lease_rules,
     levels,
+    operations,
     operator_rules,
     rules,
     snapshot,
@@ -44,30 +45,7 @@ from holdfast.table import (
 from holdfast.table.closed_views import closed_view
 from holdfast.table.event_log import EventLog
 from holdfast.table.limits import ELAPSED_MS_MAX, Limits
-from holdfast.table.operations import (
-    Acquire,
-    Barrier,
-    Cancel,
-    Checkpoint,
-    CloseSession,
-    Complete,
-    CompleteKeys,
-    Entry,
-    ForceRelease,
-    ForceReleaseWithin,
-    Malformed,
-    OpenSession,
-    Operation,
-    Origin,
-    Release,
-    ReleaseWithOutcome,
-    RenewSession,
-    ReplaceHold,
-    Resolve,
-    ResolveDone,
-    SetLease,
-    Withdraw,
-)
+from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
 from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
@@ -75,24 +53,24 @@ from holdfast.table.steps import Steps, run_all_steps, steps_for_spent_effort
 from holdfast.table.table import holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
-    OpenSession: rules.open_session,
+    operations.OpenSession: rules.open_session,
     RenewSession: rules.renew_session,
-    CloseSession: rules.close_session,
-    Acquire: rules.acquire,
-    Release: rules.release,
-    ReleaseWithOutcome: rules.release,
-    Complete: holder_rules.complete,
-    CompleteKeys: holder_rules.complete,
-    Checkpoint: holder_rules.checkpoint,
-    ForceRelease: operator_rules.force_release,
-    ForceReleaseWithin: operator_rules.force_release,
-    Resolve: operator_rules.resolve,
-    ResolveDone: operator_rules.resolve_done,
-    SetLease: lease_rules.set_lease,
-    ReplaceHold: lease_rules.replace_hold,
-    Cancel: rules.cancel,
-    Withdraw: rules.withdraw,
-    Barrier: rules.pass_barrier,
+    operations.CloseSession: rules.close_session,
+    operations.Acquire: rules.acquire,
+    operations.Release: rules.release,
+    operations.ReleaseWithOutcome: rules.release,
+    operations.Complete: holder_rules.complete,
+    operations.CompleteKeys: holder_rules.complete,
+    operations.Checkpoint: holder_rules.checkpoint,
+    operations.ForceRelease: operator_rules.force_release,
+    operations.ForceReleaseWithin: operator_rules.force_release,
+    operations.Resolve: operator_rules.resolve,
+    operations.ResolveDone: operator_rules.resolve_done,
+    operations.SetLease: lease_rules.set_lease,
+    operations.ReplaceHold: lease_rules.replace_hold,
+    operations.Cancel: rules.cancel,
+    operations.Withdraw: rules.withdraw,
+    operations.Barrier: rules.pass_barrier,
     Malformed: rules.refuse_malformed,
 }
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.table import attempts, quotas
+from holdfast.table import attempts, outcomes, quotas, refusals
 from holdfast.table.closed_views import closed_view
 from holdfast.table.deadlocks import find_deadlock_cycle
 from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL
@@ -27,19 +27,7 @@ from holdfast.table.operations import (
     RenewSession,
     Withdraw,
 )
-from holdfast.table.outcomes import (
-    UNCLEAN,
-    Cancelled,
-    Closed,
-    Ended,
-    Passed,
-    Queued,
-    Refused,
-    Released,
-    Renewed,
-    SessionOpened,
-    Withdrawn,
-)
+from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
 from holdfast.table.records import (
     Closure,
     Hold,
@@ -48,18 +36,6 @@ from holdfast.table.records import (
     StoredRequest,
     Waiter,
     granted_request,
-)
-from holdfast.table.refusals import (
-    bad_request,
-    closed,
-    conflict,
-    deadlock,
-    held,
-    limit_reached,
-    no_such_session,
-    not_held,
-    session_ended,
-    wait_ended,
 )
 from holdfast.table.repeats import (
     check_request_capacity,
@@ -108,9 +84,13 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         if refusal is None and state.limits.quotas:
             refusal = quotas.check_session_quota(state, operation.owner)
     elif refusal is None and session is not None and session.implicit:
-        refusal = conflict("session", "the id is in use by an implicit session; choose another")
+        refusal = refusals.conflict(
+            "session", "the id is in use by an implicit session; choose another"
+        )
     elif refusal is None and session is not None and session.ttl_ms != operation.ttl_ms:
-        refusal = conflict("ttl_ms", f"the session is already open with ttl_ms={session.ttl_ms}")
+        refusal = refusals.conflict(
+            "ttl_ms", f"the session is already open with ttl_ms={session.ttl_ms}"
+        )
     if refusal is not None:
         out.append((origin, refusal))
         return
@@ -122,7 +102,9 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         state.deadlines.add_session(session)
         if state.limits.quotas:
             quotas.count_session(state, session, 1)
-    opened = SessionOpened(session.id, session.ttl_ms, remaining_lease_ms(state, session), created)
+    opened = outcomes.SessionOpened(
+        session.id, session.ttl_ms, remaining_lease_ms(state, session), created
+    )
     out.append((origin, opened))
 
 
@@ -144,12 +126,12 @@ def close_session(
     session = state.sessions.get(operation.session)
     if session is not None:
         released = tuple(session.holds)
-        out.append((origin, Closed(released)))
+        out.append((origin, outcomes.Closed(released)))
         if session.implicit and len(released) == 1 and not session.waiters:
             return _release_hold(state, session.holds[released[0]], out)
         return run_first_steps(end_session(state, session, "released", out))
     if state.history.ended_sessions.get(operation.session) == "released":
-        out.append((origin, Closed(())))
+        out.append((origin, outcomes.Closed(())))
     else:
         out.append((origin, _refuse_missing_session(state, operation.session)))
     return None
@@ -164,7 +146,7 @@ def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) 
     for waiter in list((session.waiters or {}).values()):
         dequeue(state, waiter)
         changed.update(dict.fromkeys(waiter.keys))
-        out.append((waiter.attachment, session_ended(ended)))
+        out.append((waiter.attachment, refusals.session_ended(ended)))
         yield
     for hold in list(session.holds.values()):
         end_hold(state, session, hold, ended)
@@ -216,7 +198,7 @@ def remove_session(state: State, session: Session, ended: Ended) -> None:
 
 def _refuse_missing_session(state: State, session: str) -> Refused:
     ended = state.history.ended_sessions.get(session)
-    return no_such_session() if ended is None else session_ended(ended)
+    return refusals.no_such_session() if ended is None else refusals.session_ended(ended)
 
 
 def _check_can_open_session(state: State, session: str) -> Refused | None:
@@ -225,9 +207,9 @@ def _check_can_open_session(state: State, session: str) -> Refused | None:
     if refusal is not None:
         return refusal
     if session in state.history.ended_sessions:
-        return session_ended(state.history.ended_sessions[session])
+        return refusals.session_ended(state.history.ended_sessions[session])
     if len(state.sessions) >= state.limits.sessions_max:
-        return limit_reached("sessions_max", state.limits.sessions_max, "sessions")
+        return refusals.limit_reached("sessions_max", state.limits.sessions_max, "sessions")
     return None
 
 
@@ -278,11 +260,11 @@ def _replay_or_acquire(
                 return
             if is_settled(cache, request_id):
                 detail = "the request id was already settled (acknowledged); use a higher one"
-                refusal = conflict("request_id", detail)
+                refusal = refusals.conflict("request_id", detail)
             elif len(cache.by_id) >= state.limits.request_ids_per_session_max:
                 refusal = check_request_capacity(state, cache)
         if session.implicit:
-            refusal = conflict(
+            refusal = refusals.conflict(
                 "session", "an implicit session allows only one acquire; use a new id"
             )
         if refusal is not None:
@@ -308,7 +290,9 @@ def _check_acquire_session(
     if session is None:
         return _check_can_open_session(state, operation.session)
     if not session.implicit or operation.request_id is None:
-        return conflict("session", "ttl_ms creates a new session, but this session id is in use")
+        return refusals.conflict(
+            "session", "ttl_ms creates a new session, but this session id is in use"
+        )
     return None
 
 
@@ -367,7 +351,7 @@ def _check_can_wait(
                 delay = delay or closure
         is_in_use, limit = current_semaphore_limit(state, key)
         if is_in_use and limit != terms.limit:
-            return conflict(
+            return refusals.conflict(
                 "limit", f"the limit of this key is {limit or 'none'} while it is in use"
             )
     if operation.wait_ms == 0:
@@ -375,13 +359,13 @@ def _check_can_wait(
         found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)
         state.effort += len(found)
         if delay is not None and not found:
-            return closed(closed_view(state, delay))
-        return held(found, longest_queue(state, keys), more)
+            return refusals.closed(closed_view(state, delay))
+        return refusals.held(found, longest_queue(state, keys), more)
     if session is not None and (cycle := find_deadlock_cycle(state, session, operation, owner)):
         state.totals.deadlocks += 1
         if state.level >= BOUNDED_REFUSALS_LEVEL and len(cycle) > REPORTED_CYCLE_EDGES_MAX:
             cycle = (*cycle[: REPORTED_CYCLE_EDGES_MAX - 1], cycle[-1])  # keep the closing edge
-        return deadlock(cycle)
+        return refusals.deadlock(cycle)
     return None
 
 
@@ -390,7 +374,9 @@ def _check_capacity(
 ) -> Refused | None:
     limits = state.limits
     if len(state.occupants) + state.tally.keys_waited + len(keys) > limits.keys_held_max:
-        return limit_reached("keys_held_max", limits.keys_held_max, "keys held or waited for")
+        return refusals.limit_reached(
+            "keys_held_max", limits.keys_held_max, "keys held or waited for"
+        )
     if limits.quotas:
         refusal = quotas.check_key_quota(state, keys, owner, waiting=not is_grantable)
         if refusal is not None:
@@ -398,9 +384,9 @@ def _check_capacity(
     if is_grantable:
         return check_token_available(state)
     if len(state.waiters) >= limits.waiters_max:
-        return limit_reached("waiters_max", limits.waiters_max, "waiters")
+        return refusals.limit_reached("waiters_max", limits.waiters_max, "waiters")
     if longest_queue(state, keys) >= limits.waiters_per_key_max:
-        return limit_reached(
+        return refusals.limit_reached(
             "waiters_per_key_max", limits.waiters_per_key_max, "waiters for one key"
         )
     return None
@@ -419,13 +405,13 @@ def release(state: State, origin: Origin, operation: Release, out: OutcomeList) 
         return _release_hold(state, hold, out, outcome)
     session, ended = state.history.endings.get(token, (None, None))
     if _acknowledge_forced_token(state, operation.session, token):
-        out.append((origin, not_held("forced")))
+        out.append((origin, refusals.not_held("forced")))
     elif session != operation.session:
-        out.append((origin, not_held(None)))
+        out.append((origin, refusals.not_held(None)))
     elif ended == "released":
         out.append((origin, Released(token)))
     else:
-        out.append((origin, not_held(ended)))
+        out.append((origin, refusals.not_held(ended)))
     return None
 
 
@@ -478,32 +464,32 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) ->
         is_over = is_settled(cache, request_id)
         refusal = None if is_over else check_request_capacity(state, cache)
         if refusal is None and not is_over:
-            cancelled = wait_ended("cancelled by its client before it arrived")
+            cancelled = refusals.wait_ended("cancelled by its client before it arrived")
             store_request(session, request_id, StoredRequest(None, refused=cancelled))
-        out.append((origin, refusal or Cancelled(None)))
+        out.append((origin, refusal or outcomes.Cancelled(None)))
     elif request.waiter is not None:
         waiter, request.waiter = request.waiter, None
-        request.refused = wait_ended("cancelled by its client")
-        out.append((origin, Cancelled(None)))
+        request.refused = refusals.wait_ended("cancelled by its client")
+        out.append((origin, outcomes.Cancelled(None)))
         out.append((waiter.attachment, request.refused))
         dequeue(state, waiter)
         if session.implicit:
             remove_session(state, session, "released")
         return promote_waiters(state, waiter.keys, out)
     elif request.hold is not None and request.hold.ended is None:
-        out.append((origin, Cancelled(request.hold.token)))
+        out.append((origin, outcomes.Cancelled(request.hold.token)))
         return _release_hold(
             state, request.hold, out, "unused" if state.level >= ATTEMPTS_LEVEL else None
         )
     else:
-        out.append((origin, Cancelled(None)))
+        out.append((origin, outcomes.Cancelled(None)))
     return None
 
 
 def withdraw(state: State, origin: Origin, operation: Withdraw, out: OutcomeList) -> Steps | None:
     """Remove the waiter of a disconnected caller, and grant any waiters that it blocked."""
     waiter = state.attachments.get(Origin(operation.node, operation.boot, operation.sequence))
-    out.append((origin, Withdrawn(waiter is not None)))
+    out.append((origin, outcomes.Withdrawn(waiter is not None)))
     if waiter is None:
         return None
     _withdraw_waiter(state, waiter, out)
@@ -518,7 +504,7 @@ def _withdraw_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
         delete_request(session, waiter.request_id)
     if session.implicit:
         del state.sessions[session.id]
-    out.append((waiter.attachment, Withdrawn(True)))
+    out.append((waiter.attachment, outcomes.Withdrawn(True)))
 
 
 def withdraw_all_waiters(state: State, out: OutcomeList) -> None:
@@ -551,12 +537,12 @@ def withdraw_waiters_of_restarted_nodes(
 
 def pass_barrier(_state: State, origin: Origin, _operation: Barrier, out: OutcomeList) -> None:
     """Acknowledge a read barrier without changing the state."""
-    out.append((origin, Passed()))
+    out.append((origin, outcomes.Passed()))
 
 
 def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: OutcomeList) -> None:
     """Refuse an operation that could not be decoded."""
-    out.append((origin, bad_request("operation", operation.reason)))
+    out.append((origin, refusals.bad_request("operation", operation.reason)))
 
 
 def expire(state: State, record: Session | Waiter | Closure, out: OutcomeList) -> Steps | None:
@@ -566,7 +552,7 @@ def expire(state: State, record: Session | Waiter | Closure, out: OutcomeList) -
         return run_first_steps(end_session(state, record, "expired", out))
     if type(record) is Waiter:
         state.totals.wait_timeouts += 1
-        refuse_waiter(state, record, wait_ended("waited in vain"), out)
+        refuse_waiter(state, record, refusals.wait_ended("waited in vain"), out)
         return promote_waiters(state, record.keys, out)
     reopen_key(state, record)
     if record.by == "done":

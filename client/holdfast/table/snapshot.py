@@ -18,33 +18,13 @@ from typing import Any, Final
 import msgpack
 from msgspec.structs import astuple
 
-from holdfast.table import quotas
+from holdfast.table import outcomes, quotas, records
 from holdfast.table.codec import decode_terms, encode_terms
 from holdfast.table.event_log import Block
 from holdfast.table.levels import LEVEL_MAX, SUPPORTED_LEVELS
 from holdfast.table.limits import Limits
 from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
-from holdfast.table.outcomes import (
-    ClosedView,
-    DeadlockEdge,
-    Ended,
-    Holder,
-    Previous,
-    Refused,
-    StoredCheckpoint,
-)
 from holdfast.table.packing import open_unpacker, pack
-from holdfast.table.records import (
-    Closure,
-    Fingerprint,
-    Hold,
-    RequestCache,
-    RequestId,
-    Session,
-    SharedPhase,
-    StoredRequest,
-    Waiter,
-)
 from holdfast.table.state import State
 from holdfast.table.table import fences_of, index_closure, index_hold, index_waiter
 
@@ -197,7 +177,7 @@ def _read_session(
     deadline_ms: int | None,
     forced: list[int] | None,
 ) -> None:
-    session = state.sessions[name] = Session(name, ttl_ms, owner, implicit, deadline_ms)
+    session = state.sessions[name] = records.Session(name, ttl_ms, owner, implicit, deadline_ms)
     session.forced = forced
     state.deadlines.add_session(session)
     if state.limits.quotas:
@@ -213,7 +193,7 @@ def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
     index_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
         phase = state.occupants[key]
-        if isinstance(phase, SharedPhase):
+        if isinstance(phase, records.SharedPhase):
             phase.fence = fence
 
 
@@ -234,13 +214,13 @@ def _read_waiter(
     owner: str | None,
     terms: Any,
     context: str | None,
-    request_id: RequestId | None,
+    request_id: records.RequestId | None,
     attachment: list[Any],
     since_ms: int,
     deadline_ms: int,
 ) -> None:
     fields = (tuple(keys), owner, decode_terms(terms), context, request_id, Origin(*attachment))
-    waiter = Waiter(number, session, *fields, since_ms, deadline_ms)
+    waiter = records.Waiter(number, session, *fields, since_ms, deadline_ms)
     index_waiter(state, state.sessions[session], waiter)
 
 
@@ -249,10 +229,12 @@ def _read_requests(state: State, session: str, settled: int, by_id: list[Any]) -
 
 
 def _read_previous(state: State, key: str, *fields: Any) -> None:
-    state.history.restore_previous(key, Previous(*fields))
+    state.history.restore_previous(key, outcomes.Previous(*fields))
 
 
-def _read_ending(state: State, token: int, session: str, ended: Ended, *forced: Any) -> None:
+def _read_ending(
+    state: State, token: int, session: str, ended: outcomes.Ended, *forced: Any
+) -> None:
     state.history.endings[token] = (session, ended)
     state.history.ending_order.append(token)
     if forced:
@@ -260,19 +242,19 @@ def _read_ending(state: State, token: int, session: str, ended: Ended, *forced: 
         state.history.forced[token] = (tuple(keys), floor)
 
 
-def _read_ended_session(state: State, session: str, ended: Ended) -> None:
+def _read_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
     state.history.ended_sessions[session] = ended
     state.history.ended_order.append(session)
 
 
 def _read_closure(state: State, *fields: Any) -> None:
-    index_closure(state, Closure(*fields))
+    index_closure(state, records.Closure(*fields))
 
 
 def _read_checkpoint(
     state: State, key: str, token: int, value: str, number: int, evictable: bool = False
 ) -> None:
-    note = state.checkpoints[key] = StoredCheckpoint(token, value, number)
+    note = state.checkpoints[key] = outcomes.StoredCheckpoint(token, value, number)
     if evictable:
         state.evictable[key] = None
     state.tally.checkpoint_bytes += len(note.value.encode())
@@ -308,7 +290,7 @@ _READERS: Final[tuple[Callable[..., None], ...]] = (
 """The decoder of each list section of a snapshot, in the order in which `encode_state` writes them."""
 
 
-def _encode_session(session: Session) -> list[Any]:
+def _encode_session(session: records.Session) -> list[Any]:
     return [
         session.id,
         session.ttl_ms,
@@ -319,7 +301,7 @@ def _encode_session(session: Session) -> list[Any]:
     ]
 
 
-def _encode_hold(hold: Hold) -> list[Any]:
+def _encode_hold(hold: records.Hold) -> list[Any]:
     return [
         hold.token,
         hold.session,
@@ -332,7 +314,7 @@ def _encode_hold(hold: Hold) -> list[Any]:
     ]
 
 
-def _encode_active_hold(state: State, hold: Hold) -> list[Any]:
+def _encode_active_hold(state: State, hold: records.Hold) -> list[Any]:
     fences = () if hold.terms.mode == "exclusive" else fences_of(state, hold)
     return [fences, *_encode_hold(hold)]
 
@@ -346,14 +328,16 @@ def _decode_hold(
     context: str | None,
     granted_ms: int,
     doubt: list[Any] | None = None,
-) -> Hold:
-    hold = Hold(token, session, tuple(keys), owner, decode_terms(terms), context, granted_ms)
+) -> records.Hold:
+    hold = records.Hold(
+        token, session, tuple(keys), owner, decode_terms(terms), context, granted_ms
+    )
     if doubt is not None:
-        hold.doubt = Closure(*doubt)
+        hold.doubt = records.Closure(*doubt)
     return hold
 
 
-def _encode_closure(closure: Closure) -> list[Any]:
+def _encode_closure(closure: records.Closure) -> list[Any]:
     return [
         closure.key,
         closure.by,
@@ -369,7 +353,7 @@ def _encode_terms(terms: Terms) -> list[Any] | None:
     return None if terms == DEFAULT_TERMS else encode_terms(terms)
 
 
-def _encode_waiter(waiter: Waiter) -> list[Any]:
+def _encode_waiter(waiter: records.Waiter) -> list[Any]:
     return [
         waiter.number,
         waiter.session,
@@ -384,7 +368,7 @@ def _encode_waiter(waiter: Waiter) -> list[Any]:
     ]
 
 
-def _encode_previous(previous: Previous) -> list[Any]:
+def _encode_previous(previous: outcomes.Previous) -> list[Any]:
     fields = [previous.token, previous.ended, previous.floor, previous.resolved]
     if previous.failed or previous.unclean is not None:
         fields += (previous.failed, previous.unclean)
@@ -396,8 +380,8 @@ def _encode_checkpoint(state: State, key: str) -> list[Any]:
     return [*fields, True] if key in state.evictable else fields
 
 
-def _encode_requests(session: Session) -> list[Any]:
-    cache = session.requests or RequestCache()
+def _encode_requests(session: records.Session) -> list[Any]:
+    cache = session.requests or records.RequestCache()
     return [
         session.id,
         cache.settled,
@@ -405,7 +389,7 @@ def _encode_requests(session: Session) -> list[Any]:
     ]
 
 
-def _encode_request(request: StoredRequest) -> list[Any]:
+def _encode_request(request: records.StoredRequest) -> list[Any]:
     """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
     hold, refused = request.hold, request.refused
     return [
@@ -419,16 +403,16 @@ def _encode_request(request: StoredRequest) -> list[Any]:
     ]
 
 
-def _encode_note(note: StoredCheckpoint) -> list[Any]:
+def _encode_note(note: outcomes.StoredCheckpoint) -> list[Any]:
     return [note.token, note.value, note.number]
 
 
-def _encode_fingerprint(fingerprint: Fingerprint) -> list[Any]:
+def _encode_fingerprint(fingerprint: records.Fingerprint) -> list[Any]:
     keys, ttl_ms, owner, context, terms = fingerprint
     return [keys, ttl_ms, owner, context, _encode_terms(terms)]
 
 
-def _encode_refused(refused: Refused) -> list[Any]:
+def _encode_refused(refused: outcomes.Refused) -> list[Any]:
     holders = [astuple(holder) for holder in refused.holders]
     return [
         str(refused.code),
@@ -444,10 +428,10 @@ def _encode_refused(refused: Refused) -> list[Any]:
     ]
 
 
-def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestCache:
-    cache = RequestCache(settled=settled)
+def _decode_requests(state: State, settled: int, by_id: list[Any]) -> records.RequestCache:
+    cache = records.RequestCache(settled=settled)
     for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
-        request = StoredRequest(None, previous_horizon=horizon)
+        request = records.StoredRequest(None, previous_horizon=horizon)
         if fingerprint is not None:
             keys, ttl_ms, owner, context, terms = fingerprint
             request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_terms(terms))
@@ -459,23 +443,23 @@ def _decode_requests(state: State, settled: int, by_id: list[Any]) -> RequestCac
             request.hold.ended = ended
         if refused is not None:
             code, detail, field, limit, ended, holders, queue_length, closed, cycle, *more = refused
-            request.refused = Refused(
+            request.refused = outcomes.Refused(
                 code,
                 detail,
                 field,
                 limit,
                 ended,
-                tuple(Holder(*holder) for holder in holders),
+                tuple(outcomes.Holder(*holder) for holder in holders),
                 queue_length,
-                None if closed is None else ClosedView(*closed),
-                tuple(DeadlockEdge(*step) for step in cycle),
+                None if closed is None else outcomes.ClosedView(*closed),
+                tuple(outcomes.DeadlockEdge(*step) for step in cycle),
                 *more,
             )
         request.previous = tuple(
-            None if before is None else Previous(*before) for before in previous
+            None if before is None else outcomes.Previous(*before) for before in previous
         )
         request.checkpoints = tuple(
-            None if note is None else StoredCheckpoint(*note) for note in notes
+            None if note is None else outcomes.StoredCheckpoint(*note) for note in notes
         )
         cache.by_id[request_id] = request
     cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))

@@ -9,19 +9,9 @@ import re
 from typing import Final
 
 from holdfast import wire
+from holdfast.table import operations
 from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, Limits
-from holdfast.table.operations import (
-    DEFAULT_TERMS,
-    Acquire,
-    Cancel,
-    Checkpoint,
-    Complete,
-    ForceRelease,
-    OpenSession,
-    Resolve,
-    ResolveDone,
-    Terms,
-)
+from holdfast.table.operations import DEFAULT_TERMS, Acquire, Terms
 from holdfast.table.outcomes import Refused
 from holdfast.table.refusals import bad_request
 
@@ -34,7 +24,7 @@ FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """A pattern for control characters and lone surrogates. Printable text has neither and can skip this check."""
 
 
-def check_open_session(operation: OpenSession, limits: Limits) -> Refused | None:
+def check_open_session(operation: operations.OpenSession, limits: Limits) -> Refused | None:
     """Return a refusal if the TTL or owner of a new session is invalid, or None."""
     return _check_ttl(operation.ttl_ms, limits) or _check_text(
         "owner", operation.owner, wire.OWNER_BYTES_MAX
@@ -106,7 +96,7 @@ def _check_terms(terms: Terms, first_key: str) -> Refused | None:
     return None
 
 
-def check_complete(operation: Complete | ResolveDone) -> Refused | None:
+def check_complete(operation: operations.Complete | operations.ResolveDone) -> Refused | None:
     """Return a refusal if a result or its retention time is invalid, or None."""
     if not wire.RETAIN_MS_MIN <= operation.retain_ms <= wire.RETAIN_MS_MAX:
         bounds = f"{wire.RETAIN_MS_MIN} to {wire.RETAIN_MS_MAX} ms"
@@ -114,7 +104,7 @@ def check_complete(operation: Complete | ResolveDone) -> Refused | None:
     return _check_value("result", operation.result, wire.RESULT_BYTES_MAX)
 
 
-def check_checkpoint(operation: Checkpoint) -> Refused | None:
+def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
     """Return a refusal if the number or value of a checkpoint is invalid, or None."""
     number = operation.number
     if number is not None and not 1 <= number <= wire.INTEGER_MAX:
@@ -122,7 +112,9 @@ def check_checkpoint(operation: Checkpoint) -> Refused | None:
     return _check_value("value", operation.value, wire.CHECKPOINT_BYTES_MAX)
 
 
-def check_operator_request(operation: ForceRelease | Resolve) -> Refused | None:
+def check_operator_request(
+    operation: operations.ForceRelease | operations.Resolve,
+) -> Refused | None:
     """Return a refusal unless an operator's request has a valid key, reason and operator name."""
     if refusal := check_key(operation.key):
         return refusal
@@ -137,7 +129,7 @@ def check_operator_request(operation: ForceRelease | Resolve) -> Refused | None:
     return None
 
 
-def check_cancel(operation: Cancel) -> Refused | None:
+def check_cancel(operation: operations.Cancel) -> Refused | None:
     """Return a refusal if the request id to cancel is invalid, or None."""
     return _check_request_id(operation.request_id)
 

@@ -11,18 +11,11 @@ from typing import Final
 
 import click
 
-from holdfast.cli import exit_codes
+from holdfast.cli import diagnosis, exit_codes
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import connect_cluster, endpoints_option
-from holdfast.cli.diagnosis import (
-    SYNC_US_BAD,
-    SYNC_US_WARNING,
-    Finding,
-    Severity,
-    diagnose,
-    finding_to_json,
-)
+from holdfast.cli.diagnosis import Finding, Severity
 from holdfast.cli.errors import run_async
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
@@ -69,7 +62,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     if data_dir is not None:
         findings.append(measure_disk(data_dir))
     if as_json:
-        print_json({"findings": [finding_to_json(each) for each in findings]})
+        print_json({"findings": [diagnosis.finding_to_json(each) for each in findings]})
     else:
         for finding in findings:
             _print_finding(finding)
@@ -92,7 +85,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
         await asyncio.sleep(seconds)
         second = collect_reports(await client.reports())
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
-    return diagnose(first, second, now_ms=int(now.timestamp() * 1000))
+    return diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
 
 
 def measure_disk(directory: Path) -> Finding:
@@ -112,7 +105,7 @@ def measure_disk(directory: Path) -> Finding:
     times.sort()
     median_ms, longest_ms = times[len(times) // 2] * 1000, times[-1] * 1000
     seen = f"{directory}: fsync takes {median_ms:.2f} ms (median of {PROBE_SYNCS}; maximum {longest_ms:.2f} ms)"
-    if median_ms * 1000 > SYNC_US_WARNING:
-        severity: Severity = "bad" if median_ms * 1000 > SYNC_US_BAD else "warning"
+    if median_ms * 1000 > diagnosis.SYNC_US_WARNING:
+        severity: Severity = "bad" if median_ms * 1000 > diagnosis.SYNC_US_BAD else "warning"
         return Finding("disk here", severity, (), seen, "put the data directory on a faster disk")
     return Finding("disk here", "ok", (), seen)

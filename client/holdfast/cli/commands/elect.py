@@ -6,16 +6,9 @@ import asyncio
 
 import click
 
-from holdfast.cli import exit_codes
+from holdfast.cli import exit_codes, lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import default_owner, endpoints_option
-from holdfast.cli.lock_runner import (
-    LockRequest,
-    grace_option,
-    parse_child_command,
-    run_under_lock,
-    ttl_option,
-)
 
 
 @click.command(
@@ -29,8 +22,8 @@ from holdfast.cli.lock_runner import (
     metavar="SEC",
     help="Maximum time to wait for leadership.",
 )
-@ttl_option("Lease duration: how long other candidates wait if the leader is killed.")
-@grace_option("Time between SIGTERM and SIGKILL for COMMAND if leadership is lost.")
+@lock_runner.ttl_option("Lease duration: how long other candidates wait if the leader is killed.")
+@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if leadership is lost.")
 @click.option(
     "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
 )
@@ -57,14 +50,14 @@ def elect(
     Signals and exit codes work as in `holdfast lock`: 75 means that leadership was lost and COMMAND was stopped. Run
     this command in a loop to campaign again.
     """
-    request = LockRequest(
+    request = lock_runner.LockRequest(
         endpoints=endpoints,
         key=name,
-        command=parse_child_command(command),
+        command=lock_runner.parse_child_command(command),
         wait=wait,
         conflict_exit_code=exit_codes.CONFLICT,
         ttl=ttl,
         grace=grace,
         owner=owner if owner is not None else default_owner(),
     )
-    raise click.exceptions.Exit(asyncio.run(run_under_lock(request)))
+    raise click.exceptions.Exit(asyncio.run(lock_runner.run_under_lock(request)))

@@ -5,13 +5,8 @@ from __future__ import annotations
 import click
 
 import holdfast
+from holdfast.cli import formatting
 from holdfast.cli.connection import call_client, endpoints_option
-from holdfast.cli.formatting import (
-    format_in_doubt_advice,
-    format_late_write,
-    format_lock,
-    format_owner,
-)
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
@@ -26,21 +21,21 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
     if as_json:
         print_json(explanation.raw)
         return
-    for line in format_lock(explanation.lock):
+    for line in formatting.format_lock(explanation.lock):
         print_line(line)
     for holder in explanation.lock.holders:
         print_line(f"  token {holder.token} has been held for {holder.held:.1f} s")
     for place, (waiter, blockers) in enumerate(explanation.waits_for, start=1):
         print_line(f"  {place}. has waited {waiter.waited:.1f} s, for:")
         for each in blockers:
-            name = format_owner(each.owner, each.session_ref, each.context)
+            name = formatting.format_owner(each.owner, each.session_ref, each.context)
             print_line(f"       {each.key}, token {each.token} of {name}")
     print_line(f"  {format_grant_statistics(explanation)}")
     for late in explanation.late_writes:
-        print_line(f"  {format_late_write(late)}")
+        print_line(f"  {formatting.format_late_write(late)}")
     closed = explanation.lock.closed
     if closed is not None and closed.by == "in_doubt":
-        for line in format_in_doubt_advice(closed):
+        for line in formatting.format_in_doubt_advice(closed):
             print_line(line)
 
 

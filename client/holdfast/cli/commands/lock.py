@@ -8,16 +8,9 @@ from typing import Final, Literal
 import click
 
 from holdfast import wire
-from holdfast.cli import exit_codes
+from holdfast.cli import exit_codes, lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import default_owner, endpoints_option
-from holdfast.cli.lock_runner import (
-    LockRequest,
-    grace_option,
-    parse_child_command,
-    run_under_lock,
-    ttl_option,
-)
 from holdfast.options import LockKeywords
 
 EXIT_CODE_MAX: Final = 255
@@ -45,10 +38,10 @@ EXIT_CODE_MAX: Final = 255
     help="Exit code to use if the lock is held or -w times out.",
 )
 @click.option("-q", "--quiet", is_flag=True, help="Print no message if the lock is held.")
-@ttl_option(
+@lock_runner.ttl_option(
     "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
 )
-@grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
+@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
 @click.option(
     "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
 )
@@ -152,8 +145,8 @@ def lock(
         options["unclean_on_error"] = True
     if require_clean:
         options["require_clean"] = True
-    arguments = parse_child_command(command)
-    request = LockRequest(
+    arguments = lock_runner.parse_child_command(command)
+    request = lock_runner.LockRequest(
         endpoints=endpoints,
         key=key,
         command=arguments,
@@ -165,4 +158,4 @@ def lock(
         options=options,
         quiet=quiet,
     )
-    raise click.exceptions.Exit(asyncio.run(run_under_lock(request)))
+    raise click.exceptions.Exit(asyncio.run(lock_runner.run_under_lock(request)))

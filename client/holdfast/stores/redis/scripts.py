@@ -29,13 +29,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.stores.base import (
-    RELEASES_REMEMBERED,
-    REQUEST_ID_REUSED_MESSAGE,
-    REQUEST_ID_SETTLED_MESSAGE,
-    REQUESTS_REMEMBERED_MAX,
-    WAITERS_SHOWN_MAX,
-)
+from holdfast.stores import base
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.redis.functions import (
     FUNCTIONS,
@@ -136,7 +130,7 @@ local request = request_of(sid, rid)
 local number
 if request then
   if request.fingerprint and request.fingerprint ~= fingerprint then
-    return problem('conflict', '{REQUEST_ID_REUSED_MESSAGE}', {{field = 'request_id'}})
+    return problem('conflict', '{base.REQUEST_ID_REUSED_MESSAGE}', {{field = 'request_id'}})
   end
   if request.state == 'refused' then return problem(request.code, request.detail, request.more) end
   if request.state == 'granted' then
@@ -148,11 +142,11 @@ if request then
   end
   number = text(request.number)
 elseif tonumber(rid) <= before then
-  return problem('conflict', '{REQUEST_ID_SETTLED_MESSAGE}', {{field = 'request_id'}})
+  return problem('conflict', '{base.REQUEST_ID_SETTLED_MESSAGE}', {{field = 'request_id'}})
 elseif full then
   return cjson.encode({{refused = full}})
-elseif call('HLEN', P .. 'r:' .. sid) >= {REQUESTS_REMEMBERED_MAX} then
-  return problem('limit_reached', 'the limit of {REQUESTS_REMEMBERED_MAX} stored requests per session is reached',
+elseif call('HLEN', P .. 'r:' .. sid) >= {base.REQUESTS_REMEMBERED_MAX} then
+  return problem('limit_reached', 'the limit of {base.REQUESTS_REMEMBERED_MAX} stored requests per session is reached',
     {{limit = 'request_ids_per_session_max'}})
 end
 
@@ -251,7 +245,7 @@ local function release(sid, token, outcome)
   local keys = end_hold(sid, token, 'released')
   for _, key in ipairs(held) do store_outcome(key, token, outcome) end
   call('ZADD', P .. 'sr:' .. sid, token, token)
-  call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, 0, -{RELEASES_REMEMBERED + 1})
+  call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, 0, -{base.RELEASES_REMEMBERED + 1})
   wake(keys)
 end
 """
@@ -295,7 +289,7 @@ _VIEW_FUNCTION: Final = f"""
 local function view(key)
   local waiters = {{}}
   head(key)
-  for _, number in ipairs(call('ZRANGE', P .. 'q:' .. key, 0, {WAITERS_SHOWN_MAX - 1})) do
+  for _, number in ipairs(call('ZRANGE', P .. 'q:' .. key, 0, {base.WAITERS_SHOWN_MAX - 1})) do
     local w = call('HMGET', P .. 'w:' .. number, 'session', 'owner', 'keys', 'deadline')
     waiters[#waiters + 1] = {{session = w[1], owner = w[2] ~= '' and w[2] or nil, keys = cjson.decode(w[3]),
       left = tonumber(w[4]) - now}}

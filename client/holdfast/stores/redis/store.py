@@ -23,18 +23,8 @@ from redis.exceptions import NoScriptError, RedisError
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.results.locks import Previous
-from holdfast.stores.base import (
-    Granted,
-    HolderView,
-    LockView,
-    Refusal,
-    StoreAcquire,
-    WaiterView,
-    overloaded,
-    session_gone,
-    session_ref,
-    wait_timed_out,
-)
+from holdfast.stores import base
+from holdfast.stores.base import Granted, HolderView, LockView, Refusal, StoreAcquire, WaiterView
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
@@ -163,7 +153,7 @@ class RedisStore:
             log.warning(
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
-            raise session_gone("expired")
+            raise base.session_gone("expired")
         return int(found["left"])
 
     async def close(self, session: str) -> list[int]:
@@ -195,13 +185,13 @@ class RedisStore:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
                     raise
                 if first and is_queued:  # an earlier call is still queued, so allow a retry
-                    raise overloaded(str(error)) from error
+                    raise base.overloaded(str(error)) from error
                 if first:
                     raise
                 # The request is still queued, and only this client can receive its grant.
                 left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
                 if left_ms <= 0:
-                    raise wait_timed_out() from error
+                    raise base.wait_timed_out() from error
                 return Queued(number, left_ms, WAITER_RETRY_MS)
             if found.get("waiting"):
                 number, left_ms = found["number"], int(found["wait_left"])
@@ -374,7 +364,7 @@ def _parse_refusal(problem: dict[str, Any]) -> Refusal:
 
 
 def _parse_holder(found: dict[str, Any]) -> HolderView:
-    session = session_ref(found["session"])
+    session = base.session_ref(found["session"])
     return HolderView(int(found["token"]), session, found.get("owner"), int(found["left"]))
 
 
@@ -382,7 +372,10 @@ def _parse_lock_view(found: dict[str, Any]) -> LockView:
     holder = found.get("holder")
     waiters = [
         WaiterView(
-            session_ref(each["session"]), each.get("owner"), tuple(each["keys"]), int(each["left"])
+            base.session_ref(each["session"]),
+            each.get("owner"),
+            tuple(each["keys"]),
+            int(each["left"]),
         )
         for each in found["waiters"]
     ]

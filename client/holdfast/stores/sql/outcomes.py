@@ -12,18 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import and_, bindparam, delete, insert, select, update
 
 from holdfast.results.locks import Previous
-from holdfast.stores.base import (
-    REQUEST_ID_REUSED_MESSAGE,
-    REQUEST_ID_SETTLED_MESSAGE,
-    REQUESTS_REMEMBERED_MAX,
-    Granted,
-    HolderView,
-    Refusal,
-    StoreAcquire,
-    not_held,
-    request_conflict,
-    too_many_requests,
-)
+from holdfast.stores import base
+from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquire
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import check_alive
 from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
@@ -58,20 +48,20 @@ def replay_outcome(
 ) -> Granted | None:
     """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
     if known.fingerprint is not None and known.fingerprint != request.fingerprint:
-        raise request_conflict(REQUEST_ID_REUSED_MESSAGE)
+        raise base.request_conflict(base.REQUEST_ID_REUSED_MESSAGE)
     if known.state == "refused":
         raise _decode_refusal(known.outcome)
     if known.state == "waiting":
         return None
     if known.state == "done":
-        raise not_held("completed")
+        raise base.not_held("completed")
     if known.state != "granted":  # acknowledged and deleted concurrently
-        raise request_conflict(REQUEST_ID_SETTLED_MESSAGE)
+        raise base.request_conflict(base.REQUEST_ID_SETTLED_MESSAGE)
     lasting = select(locks.c.key).where(
         locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
     )
     if connection.execute(lasting).first() is None:
-        raise not_held("released")
+        raise base.not_held("released")
     outcome = json.loads(known.outcome)
     return Granted(
         token=int(known.token),
@@ -141,8 +131,8 @@ def insert_request(
     connection: Connection, request: StoreAcquire, state: str, **values: Any
 ) -> None:
     """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
-    if request.request_id - request.settled > REQUESTS_REMEMBERED_MAX:
-        raise too_many_requests()
+    if request.request_id - request.settled > base.REQUESTS_REMEMBERED_MAX:
+        raise base.too_many_requests()
     row = {
         "session": request.session,
         "request_id": request.request_id,

@@ -8,22 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    Index,
-    Integer,
-    LargeBinary,
-    MetaData,
-    Sequence,
-    String,
-    Table,
-    Text,
-    insert,
-    select,
-    text,
-    update,
-)
+import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
@@ -41,66 +26,66 @@ FENCES_LOST_MAX: Final = 100_000
 CREATION_LOCK: Final = 0x686F6C64
 """The id (ASCII "hold") of the PostgreSQL advisory transaction lock that serializes table creation."""
 
-metadata = MetaData()
+metadata = sa.MetaData()
 
 # The C collation matches Python's order, so keys are always locked in the same order.
-_KEY = String(wire.KEY_BYTES_MAX).with_variant(
-    String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
+_KEY = sa.String(wire.KEY_BYTES_MAX).with_variant(
+    sa.String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
 )
 
-store = Table(
+store = sa.Table(
     "holdfast_store",
     metadata,
-    Column("id", Integer, primary_key=True, autoincrement=False),
-    Column("version", Integer, nullable=False),
-    Column("token", BigInteger, nullable=False),
-    Column("number", BigInteger, nullable=False),
-    Column("swept_ms", BigInteger, nullable=False),
+    sa.Column("id", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("version", sa.Integer, nullable=False),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("number", sa.BigInteger, nullable=False),
+    sa.Column("swept_ms", sa.BigInteger, nullable=False),
 )
 """The single-row table of schema version and counters.
 
 On SQLite, `token` and `number` stand in for sequences. On PostgreSQL, `token` identifies the last server seen, or is 0.
 """
 
-sessions = Table(
+sessions = sa.Table(
     "holdfast_sessions",
     metadata,
-    Column("id", String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
-    Column("ttl_ms", BigInteger, nullable=False),
-    Column("owner", Text),
-    Column("deadline_ms", BigInteger, nullable=False),
-    Column("settled", BigInteger, nullable=False),
-    Column("ended", String(8)),
+    sa.Column("id", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("ttl_ms", sa.BigInteger, nullable=False),
+    sa.Column("owner", sa.Text),
+    sa.Column("deadline_ms", sa.BigInteger, nullable=False),
+    sa.Column("settled", sa.BigInteger, nullable=False),
+    sa.Column("ended", sa.String(8)),
 )
 """The table of sessions. `ended` is null, `released`, or `expired` once another transaction has acted on the expiry."""
 
-locks = Table(
+locks = sa.Table(
     "holdfast_locks",
     metadata,
-    Column("key", _KEY, primary_key=True),
-    Column("token", BigInteger, nullable=False),
-    Column("session", String(wire.SESSION_ID_CHARS_MAX)),
-    Column("owner", Text),
-    Column("ended", String(8)),
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
+    sa.Column("owner", sa.Text),
+    sa.Column("ended", sa.String(8)),
 )
 """The table with the current or last hold of each key.
 
 `ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
 `session` may hold details instead of an id (`key_rows.py`).
 """
-Index("holdfast_locks_session", locks.c.session, locks.c.token)
+sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
-requests = Table(
+requests = sa.Table(
     "holdfast_requests",
     metadata,
-    Column("session", String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
-    Column("request_id", BigInteger, primary_key=True, autoincrement=False),
-    Column("fingerprint", String(32)),
-    Column("names", Text, nullable=False),
-    Column("state", String(8), nullable=False),
-    Column("token", BigInteger),
-    Column("number", BigInteger),
-    Column("outcome", Text),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("request_id", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("fingerprint", sa.String(32)),
+    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("state", sa.String(8), nullable=False),
+    sa.Column("token", sa.BigInteger),
+    sa.Column("number", sa.BigInteger),
+    sa.Column("outcome", sa.Text),
 )
 """The table of acquire outcomes, for answering retries.
 
@@ -108,47 +93,47 @@ requests = Table(
 cancelled before it arrived.
 """
 
-queue = Table(
+queue = sa.Table(
     "holdfast_queue",
     metadata,
-    Column("key", _KEY, primary_key=True),
-    Column("number", BigInteger, primary_key=True, autoincrement=False),
-    Column("session", String(wire.SESSION_ID_CHARS_MAX), nullable=False),
-    Column("owner", Text),
-    Column("names", Text, nullable=False),
-    Column("deadline_ms", BigInteger, nullable=False),
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("number", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), nullable=False),
+    sa.Column("owner", sa.Text),
+    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("deadline_ms", sa.BigInteger, nullable=False),
 )
 """The table of waiters, with one row per awaited key, numbered in arrival order."""
-Index("holdfast_queue_session", queue.c.session)
-Index("holdfast_queue_number", queue.c.number)
+sa.Index("holdfast_queue_session", queue.c.session)
+sa.Index("holdfast_queue_number", queue.c.number)
 
-records = Table(
+records = sa.Table(
     "holdfast_records",
-    MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
-    Column("key", _KEY, primary_key=True),
-    Column("token", BigInteger, nullable=False),
-    Column("digest", Text),
-    Column("recovering", BigInteger),
-    Column("session", String(wire.SESSION_ID_CHARS_MAX)),
-    Column("result", LargeBinary),
-    Column("expires_ms", BigInteger),
+    sa.MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("digest", sa.Text),
+    sa.Column("recovering", sa.BigInteger),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
+    sa.Column("result", sa.LargeBinary),
+    sa.Column("expires_ms", sa.BigInteger),
 )
 """The table of `once` attempts (`expires_ms` is null) and stored results.
 
 `recovering`: the token of the doubt that an attempt inherited. `session`: the one that completed the key. `result` is UTF-8 in
 a binary column, because PostgreSQL's text cannot hold NUL.
 """
-Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
-Index("holdfast_records_token", records.c.token)
+sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
+sa.Index("holdfast_records_token", records.c.token)
 
-tokens = Sequence("holdfast_tokens", metadata=metadata, start=1)
-numbers = Sequence("holdfast_numbers", metadata=metadata, start=1)
+tokens = sa.Sequence("holdfast_tokens", metadata=metadata, start=1)
+numbers = sa.Sequence("holdfast_numbers", metadata=metadata, start=1)
 
 
 class now_ms(FunctionElement[int]):
     """A SQL expression for the database's current time in Unix milliseconds, which advances within a transaction."""
 
-    type = BigInteger()
+    type = sa.BigInteger()
     inherit_cache = True
 
 
@@ -168,14 +153,14 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
     `server` identifies the PostgreSQL instance. Tables of another schema version raise `Refusal`.
     """
     if connection.dialect.name == "postgresql":
-        connection.execute(text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
+        connection.execute(sa.text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
     metadata.create_all(connection)
-    found = connection.execute(select(store.c.version, store.c.token)).first()
+    found = connection.execute(sa.select(store.c.version, store.c.token)).first()
     if found is None:
         row = {"id": 1, "version": VERSION, "token": server, "number": 0, "swept_ms": 0}
-        connection.execute(insert(store).values(row))
+        connection.execute(sa.insert(store).values(row))
         fence_floor = max(
-            fence_floor, first_fence(connection.execute(select(now_ms())).scalar_one())
+            fence_floor, first_fence(connection.execute(sa.select(now_ms())).scalar_one())
         )
     elif found.version != VERSION:
         raise Refusal(
@@ -190,7 +175,7 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
         _raise_sequence(connection, fence_floor)
     elif fence_floor:
         below = store.c.token < fence_floor
-        connection.execute(update(store).where(below).values(token=fence_floor))
+        connection.execute(sa.update(store).where(below).values(token=fence_floor))
 
 
 def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -> None:
@@ -200,8 +185,8 @@ def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -
     """
     if was_known:
         counted = f"SELECT max(nextval('{tokens.name}')) FROM generate_series(1, {FENCES_LOST_MAX})"  # noqa: S608
-        connection.execute(text(counted))
-    connection.execute(update(store).values(token=server))
+        connection.execute(sa.text(counted))
+    connection.execute(sa.update(store).values(token=server))
 
 
 def _raise_sequence(connection: Connection, fence_floor: int) -> None:
@@ -209,9 +194,9 @@ def _raise_sequence(connection: Connection, fence_floor: int) -> None:
 
     The table lock blocks grants between reading and setting the sequence, which could otherwise move it backwards.
     """
-    last = text(f"SELECT last_value FROM {tokens.name}")  # noqa: S608 - a constant
+    last = sa.text(f"SELECT last_value FROM {tokens.name}")  # noqa: S608 - a constant
     if int(connection.execute(last).scalar_one()) >= fence_floor:
         return
-    connection.execute(text(f"LOCK TABLE {locks.name} IN SHARE ROW EXCLUSIVE MODE"))
+    connection.execute(sa.text(f"LOCK TABLE {locks.name} IN SHARE ROW EXCLUSIVE MODE"))
     if int(connection.execute(last).scalar_one()) < fence_floor:
-        connection.execute(text(f"SELECT setval('{tokens.name}', {int(fence_floor)})"))
+        connection.execute(sa.text(f"SELECT setval('{tokens.name}', {int(fence_floor)})"))

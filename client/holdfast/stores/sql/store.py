@@ -26,16 +26,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLA
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
-from holdfast.stores.base import (
-    RETRY_AFTER_MS,
-    DoneResult,
-    Granted,
-    LockView,
-    Refusal,
-    StoreAcquire,
-    overloaded,
-    session_gone,
-)
+from holdfast.stores import base
+from holdfast.stores.base import DoneResult, Granted, LockView, Refusal, StoreAcquire
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
@@ -154,7 +146,7 @@ class SqlStore:
             left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
             if left_ms is None:
                 log.warning("%s has lost a lock that it had granted", self._shown)
-                raise session_gone("expired")
+                raise base.session_gone("expired")
         except Refusal:
             self._granted.ended(session)
             raise
@@ -321,7 +313,7 @@ class SqlStore:
                         self._database_id = self._transaction(self._prepare, prepares=True)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
-        raise overloaded(
+        raise base.overloaded(
             f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
         )
 
@@ -369,9 +361,11 @@ class SqlStore:
         """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
         if engines.is_disk_full(error):
             full = f"the disk of {self._shown} is full: {_describe_driver_error(error)}"
-            return _DiskFull(Code.OVERLOADED, full, retry_after_ms=RETRY_AFTER_MS, lasting=True)
+            return _DiskFull(
+                Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True
+            )
         if _is_transient(error):
-            return overloaded(_describe_driver_error(error))
+            return base.overloaded(_describe_driver_error(error))
         reason = engines.diagnose_open_failure(self._engine.url)
         return NotSent(
             f"{self._shown}: {reason or _describe_driver_error(error)}",

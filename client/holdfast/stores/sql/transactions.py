@@ -25,17 +25,8 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import and_, delete, func, insert, select, update
 
-from holdfast.stores.base import (
-    PREVIOUS_HOLDS_RETAINED,
-    REQUEST_ID_SETTLED_MESSAGE,
-    Granted,
-    HolderView,
-    Refusal,
-    StoreAcquire,
-    held,
-    request_conflict,
-    wait_timed_out,
-)
+from holdfast.stores import base
+from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquire
 from holdfast.stores.sql import endings, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records
 from holdfast.stores.sql.notify import wake
@@ -76,7 +67,7 @@ def acquire(
         if replayed is not None:
             return replayed
     elif request.request_id <= known.settled:
-        raise request_conflict(REQUEST_ID_SETTLED_MESSAGE)
+        raise base.request_conflict(base.REQUEST_ID_SETTLED_MESSAGE)
     rows = key_rows.lock(connection, request.keys)
     if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
         known = outcomes.read_request(connection, request.session, request.request_id)
@@ -98,7 +89,7 @@ def acquire(
             connection, request, owner, number, free, found, known.deadline_ms - known.now
         )
     if number is None and request.wait_ms == 0:
-        return _refuse(connection, request, None, held(holders, _longest_queue(ahead)))
+        return _refuse(connection, request, None, base.held(holders, _longest_queue(ahead)))
     if number is None:
         return _enqueue(
             connection, request, owner, _blocked_ms(holders, ahead), _longest_queue(ahead)
@@ -173,7 +164,7 @@ def _grant(
         recovering = found[key].token if key in found else None
         records.write(connection, [key], token=token, digest=digest, recovering=recovering)
     previous = tuple(free[key] for key in request.keys)
-    horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
+    horizon = max(0, token - base.PREVIOUS_HOLDS_RETAINED)
     granted = Granted(token, request.keys, int(remaining_ms), previous, horizon, recovering)
     outcome = outcomes.encode_grant(granted)
     if number is None:
@@ -250,7 +241,7 @@ def _continue_or_time_out(
     ).scalar()
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
-    return _refuse(connection, request, waits.number, wait_timed_out())
+    return _refuse(connection, request, waits.number, base.wait_timed_out())
 
 
 def _next_counter_value(connection: Connection, name: str) -> int:
@@ -269,7 +260,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     known = outcomes.read_request(connection, session, request_id)
     if known.state is None:
         if request_id > known.settled:
-            refusal = wait_timed_out("cancelled by its client before it arrived")
+            refusal = base.wait_timed_out("cancelled by its client before it arrived")
             row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
             connection.execute(
                 insert(requests).values(**row, outcome=outcomes.encode_refusal(refusal))
@@ -282,7 +273,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     known = outcomes.read_request(connection, session, request_id)
     this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
-        refusal = wait_timed_out("cancelled by its client")
+        refusal = base.wait_timed_out("cancelled by its client")
         connection.execute(delete(queue).where(queue.c.number == known.number))
         connection.execute(
             update(requests)
