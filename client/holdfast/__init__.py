@@ -156,56 +156,46 @@ __all__ = [
     "tls_context",
 ]
 
-_LAZY = {
-    "Blocked": "holdfast.results.closed",
-    "Checkpoint": "holdfast.results.closed",
-    "ClosedPage": "holdfast.results.closed",
-    "Closure": "holdfast.results.closed",
-    "Forced": "holdfast.results.closed",
-    "Blocker": "holdfast.results.explanation",
-    "Explanation": "holdfast.results.explanation",
-    "HistoryPage": "holdfast.results.records",
-    "LateWrite": "holdfast.results.records",
-    "Record": "holdfast.results.records",
-    "Restarted": "holdfast.results.records",
-    "NodeReport": "holdfast.results.reports",
-    "ClusterInfo": "holdfast.results.locks",
-    "Holder": "holdfast.results.locks",
-    "LockInfo": "holdfast.results.locks",
-    "LockPage": "holdfast.results.locks",
-    "NodeInfo": "holdfast.results.locks",
-    "Previous": "holdfast.results.locks",
-    "Waiter": "holdfast.results.locks",
-    "AsyncGrant": "holdfast.async_grant",
-    "BlockingGrant": "holdfast.blocking",
-    "SharedGrant": "holdfast.async_grant",
-    "Election": "holdfast.election",
-    "Leader": "holdfast.election",
-    "Leadership": "holdfast.election",
-    "Watch": "holdfast.watch",
-    "BlockingElection": "holdfast.blocking",
-    "BlockingLeadership": "holdfast.blocking",
-    "BlockingWatch": "holdfast.blocking",
-    "AsyncClient": "holdfast.client",
-    "Credentials": "holdfast.connection.credentials",
-    "credentials_from_environment": "holdfast.connection.credentials",
-    "tls_context": "holdfast.connection.credentials",
-    "connect": "holdfast.client",
-    "Lock": "holdfast.lock",
-    "DAY": "holdfast.once",
-    "NOT_DONE": "holdfast.once",
-    "NotDone": "holdfast.once",
-    "BlockingLock": "holdfast.blocking",
-    "Client": "holdfast.blocking",
-    "connect_sync": "holdfast.blocking",
+_LAZY_NAMES = {
+    "async_grant": ("AsyncGrant", "SharedGrant"),
+    "blocking": (
+        "BlockingElection",
+        "BlockingGrant",
+        "BlockingLeadership",
+        "BlockingLock",
+        "BlockingWatch",
+        "Client",
+        "connect_sync",
+    ),
+    "client": ("AsyncClient", "connect"),
+    "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
+    "election": ("Election", "Leader", "Leadership"),
+    "lock": ("Lock",),
+    "once": ("DAY", "NOT_DONE", "NotDone"),
+    "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Forced"),
+    "results.explanation": ("Blocker", "Explanation"),
+    "results.locks": (
+        "ClusterInfo",
+        "Holder",
+        "LockInfo",
+        "LockPage",
+        "NodeInfo",
+        "Previous",
+        "Waiter",
+    ),
+    "results.records": ("HistoryPage", "LateWrite", "Record", "Restarted"),
+    "results.reports": ("NodeReport",),
+    "watch": ("Watch",),
 }
+"""The public names that are imported at first use, by submodule."""
+_MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
 
 _moved.install()
 
 
 def __getattr__(name: str) -> object:
-    if name in _LAZY:
-        return getattr(importlib.import_module(_LAZY[name]), name)
+    if name in _MODULE_BY_NAME:
+        return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -20,6 +20,7 @@ from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcom
 from holdfast.keys import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.granted import Granted
+from holdfast.runtime.contexts import ContextNames
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
-    from holdfast.runtime.contexts import ContextNames
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.pool import SessionPool
     from holdfast.sessions.session import Session
@@ -51,7 +51,6 @@ class Acquirer:
         requester: Requester,
         sessions: SessionPool,
         holds: HoldRegistry,
-        contexts: ContextNames,
         make_grant: Callable[[], Grant],
     ) -> None:
         """Create an acquirer. `make_grant` allocates an exclusive grant of the asynchronous or the blocking API."""
@@ -60,7 +59,7 @@ class Acquirer:
         self._clock = requester.clock
         self._sessions = sessions
         self._holds = holds
-        self._contexts = contexts
+        self._contexts = ContextNames()
         self._make_grant = make_grant
 
     def _check_open(self) -> None:

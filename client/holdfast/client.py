@@ -49,7 +49,7 @@ from holdfast.options import (
     lock_options,
 )
 from holdfast.runtime import forks
-from holdfast.runtime.contexts import ContextNames, ThreadHolder
+from holdfast.runtime.contexts import ThreadHolder
 from holdfast.runtime.event_loop import ClientLoop
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.holds import HoldRegistry, report_nothing_released
@@ -165,19 +165,11 @@ class AsyncClient(ClusterCalls):
         if isinstance(transport, LeaderAwareTransport):
             transport.track_leader(endpoints)
         self._holds = HoldRegistry()
-        self._sessions = SessionPool(
-            self._requester,
-            self._holds,
-            ttl=settings.ttl,
-            owner=settings.owner,
-            request_timeout=settings.timeout,
-            new_session_id=ports.new_session_id,
-            on_renewed=settings.on_renewed,
-        )
+        self._sessions = SessionPool(self._requester, self._holds, settings, ports)
         make_transport = None if ports.transport else partial(_transport, settings, ports)
         self._loop = ClientLoop(self._requester, self._sessions, self._holds, make_transport)
         self._acquirer = Acquirer(
-            settings, self._requester, self._sessions, self._holds, ContextNames(), self._make_grant
+            settings, self._requester, self._sessions, self._holds, self._make_grant
         )
         # For `Lock` and the blocking client. `holder`: a task, or the object that stands for a thread.
         self._acquire = self._acquirer.acquire

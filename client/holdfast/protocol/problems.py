@@ -6,6 +6,7 @@ and `detail` is for people. Errors are always JSON, even for msgpack callers, so
 
 from __future__ import annotations
 
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -82,40 +83,29 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
     retry_after_ms: int | None = None
 
 
+@dataclass(eq=False, repr=False)
 class Problem(Exception):
     """An error that is sent to the API caller as a problem response."""
 
-    def __init__(
-        self,
-        code: Code,
-        detail: str,
-        *,
-        field: str | None = None,
-        limit: str | None = None,
-        ended: str | None = None,
-        holders: list[views.HolderView] | None = None,
-        holder_count: int | None = None,
-        queue_length: int | None = None,
-        closed: views.ClosureView | None = None,
-        cycle: list[views.DeadlockEdgeView] | None = None,
-        first_revision: int | None = None,
-        retry_after_ms: int | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> None:
-        super().__init__(detail)
-        self.code = code
-        self.detail = detail
-        self.field = field
-        self.limit = limit
-        self.ended = ended
-        self.holders = holders
-        self.holder_count = holder_count
-        self.queue_length = queue_length
-        self.closed = closed
-        self.cycle = cycle
-        self.first_revision = first_revision
-        self.retry_after_ms = RETRY_AFTER_MS.get(code) if retry_after_ms is None else retry_after_ms
-        self.headers = headers
+    code: Code
+    detail: str
+    _: KW_ONLY
+    field: str | None = None
+    limit: str | None = None
+    ended: str | None = None
+    holders: list[views.HolderView] | None = None
+    holder_count: int | None = None
+    queue_length: int | None = None
+    closed: views.ClosureView | None = None
+    cycle: list[views.DeadlockEdgeView] | None = None
+    first_revision: int | None = None
+    retry_after_ms: int | None = None
+    headers: Mapping[str, str] | None = None
+
+    def __post_init__(self) -> None:
+        self.args = (self.detail,)
+        if self.retry_after_ms is None:
+            self.retry_after_ms = RETRY_AFTER_MS.get(self.code)
 
     @property
     def status(self) -> int:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import Requester
     from holdfast.sessions.holds import HoldRegistry
+    from holdfast.settings import Ports, Settings
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -38,23 +39,12 @@ class SessionPool:
     """Opens, shares and closes the sessions of one client, on one event loop."""
 
     def __init__(
-        self,
-        requester: Requester,
-        holds: HoldRegistry,
-        *,
-        ttl: float,
-        owner: str | None,
-        request_timeout: float,
-        new_session_id: Callable[[], str],
-        on_renewed: Callable[[float], object] | None = None,
+        self, requester: Requester, holds: HoldRegistry, settings: Settings, ports: Ports
     ) -> None:
         self._requester = requester
         self._holds = holds
-        self._ttl = ttl
-        self._owner = owner
-        self._request_timeout = request_timeout
-        self._new_session_id = new_session_id
-        self._on_renewed = on_renewed
+        self._settings = settings
+        self._new_session_id = ports.new_session_id
         self._chores = BackgroundTasks()
         self._shared: Session | None = None
         self._opening: asyncio.Task[Session] | None = None
@@ -104,7 +94,7 @@ class SessionPool:
 
     async def _open_shared(self) -> Session:
         try:
-            self._shared = await self._open_session(self._ttl)
+            self._shared = await self._open_session(self._settings.ttl)
             return self._shared
         finally:
             self._opening = None
@@ -112,8 +102,8 @@ class SessionPool:
     async def _open_session(self, ttl: float) -> Session:
         self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
-        request = OpenBody(round(ttl * MS_PER_SECOND), session_id, self._owner)
-        give_up_at = self._requester.clock.now() + self._request_timeout
+        request = OpenBody(round(ttl * MS_PER_SECOND), session_id, self._settings.owner)
+        give_up_at = self._requester.clock.now() + self._settings.timeout
         response = (await self._requester.request(request, give_up_at=give_up_at)).response
         if response.code is not None:
             raise error_from_response(response)
@@ -121,10 +111,10 @@ class SessionPool:
             self._requester,
             session_id=session_id,
             lease=Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response)),
-            request_timeout=self._request_timeout,
+            request_timeout=self._settings.timeout,
             callbacks=self._chores,
             forget=self._holds.forget,
-            on_renewed=self._on_renewed,
+            on_renewed=self._settings.on_renewed,
         )
         if self.is_closed:
             await session.close(CLOSE_SECONDS)
