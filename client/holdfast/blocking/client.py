@@ -313,9 +313,9 @@ class Client(BlockingClusterCalls):
         """
         thread = self._ensure_loop_thread()
         holder = self._holder()
-        asked = record_acquire(thread.client._holds.client, key)
+        record = record_acquire(thread.client._holds.client, key)
         return thread.run(
-            thread.client._acquire_manual(key, wait, max_hold, holder, asked),
+            thread.client._acquire_manual(key, wait, max_hold, holder, record),
             give_back=lambda got: thread.client._release_manual(key, holder) if got else None,
         )
 
@@ -416,8 +416,7 @@ class Client(BlockingClusterCalls):
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
-        thread = self._thread
-        if self._is_closed or thread is None or not thread.is_in_this_process:
+        if (thread := self._loop_thread_if_running()) is None:
             state = "closed" if self._is_closed else "idle"
             return f"<Client endpoints={len(self._settings.endpoints)} {state}>"
         return f"<Client of {thread.client!r}>"

@@ -13,11 +13,8 @@ from holdfast.cli.arguments import SecondsRange
 CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
 
 
-def json_option(command: CommandFunction) -> CommandFunction:
-    """Add the `--json` flag to a command."""
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")(
-        command
-    )
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+"""A decorator that adds the `--json` option."""
 
 
 def pagination_options(command: CommandFunction) -> CommandFunction:
@@ -35,26 +32,30 @@ def pagination_options(command: CommandFunction) -> CommandFunction:
     return limit(after(command))
 
 
-def operator_option(command: CommandFunction) -> CommandFunction:
-    """Add the required `--operator` option to a command."""
-    return click.option(
-        "--operator",
-        required=True,
-        envvar="HOLDFAST_OPERATOR",
-        show_envvar=True,
-        metavar="NAME",
-        help="Your name, recorded in the lock's history.",
-    )(command)
+operator_option = click.option(
+    "--operator",
+    required=True,
+    envvar="HOLDFAST_OPERATOR",
+    show_envvar=True,
+    metavar="NAME",
+    help="Your name, recorded in the lock's history.",
+)
+"""A decorator that adds the `--operator` option."""
 
 
-def reason_option(command: CommandFunction) -> CommandFunction:
-    """Add the required `--reason` option to a command."""
-    return click.option(
-        "--reason",
-        required=True,
-        metavar="TEXT",
-        help="The reason, recorded in the lock's history.",
-    )(command)
+owner_option = click.option(
+    "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
+)
+"""A decorator that adds the `--owner` option."""
+
+
+reason_option = click.option(
+    "--reason",
+    required=True,
+    metavar="TEXT",
+    help="The reason, recorded in the lock's history.",
+)
+"""A decorator that adds the `--reason` option."""
 
 
 def wait_option(default: float, help_text: str) -> Callable[[CommandFunction], CommandFunction]:

@@ -9,6 +9,7 @@ import click
 from holdfast.cli import exit_codes, lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.options import owner_option
 
 
 @click.command(
@@ -24,9 +25,7 @@ from holdfast.cli.connection import default_owner, endpoints_option
 )
 @lock_runner.ttl_option("Lease duration: how long other candidates wait if the leader is killed.")
 @lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if leadership is lost.")
-@click.option(
-    "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
-)
+@owner_option
 @endpoints_option
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)

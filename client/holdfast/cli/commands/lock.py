@@ -11,6 +11,7 @@ from holdfast import wire
 from holdfast.cli import exit_codes, lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.options import owner_option
 from holdfast.options import LockKeywords
 
 EXIT_CODE_MAX: Final = 255
@@ -42,9 +43,7 @@ EXIT_CODE_MAX: Final = 255
     "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
 )
 @lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
-@click.option(
-    "--owner", metavar="TEXT", help="Owner name shown to other clients (default: hostname:pid)."
-)
+@owner_option
 @click.option(
     "--shared", is_flag=True, help="Take a shared (read) lock instead of an exclusive one."
 )
