@@ -65,7 +65,7 @@ class Acquirer:
     def _check_open(self) -> None:
         if self._sessions.is_closed:
             raise ClientClosed("the client was closed")
-        self._requester.settle()
+        self._requester.bind_loop()
 
     async def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, *, in_span: bool = False
@@ -85,7 +85,7 @@ class Acquirer:
                 held._is_unclean_on_error |= options.unclean_on_error
                 return held
             holds.refuse_reentry(keys, options, holder, self._settings.owner)
-        context = self._contexts.of(holder, options.context, is_holding)
+        context = self._contexts.get_name(holder, options.context, is_holding)
         now = started_at = wait_until = self._clock.now()
         own_ttl = None
         if options is not DEFAULTS:

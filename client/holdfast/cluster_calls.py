@@ -433,4 +433,4 @@ class ClusterCalls:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        self._requester.settle()
+        self._requester.bind_loop()

@@ -58,7 +58,7 @@ class LateWriteReporter:
         self._reported[write] = None
         if len(self._reported) > REMEMBERED_REPORTS_MAX:
             del self._reported[next(iter(self._reported))]
-        self._requester.settle()
+        self._requester.bind_loop()
         self._sessions.spawn(self._send_to_all(stale), "late write")
 
     async def _send_to_all(self, stale: Stale) -> None:

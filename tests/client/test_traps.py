@@ -500,8 +500,8 @@ class TestCost:
         assert (len(hf._holds), len(hf._holds._manual_tokens), len(session._holds)) == (0, 0, 0)
         assert session.ids.retained_count == 0
         assert len(session.ids._done) == 0
-        assert not any(each.done() for each in session._chores._tasks)
-        assert len(session._chores._tasks) == 2  # the renewer and the watcher
+        assert not any(each.done() for each in session._background._tasks)
+        assert len(session._background._tasks) == 2  # the renewer and the watcher
 
     async def test_several_keys_in_any_order_do_not_deadlock(self, cluster: Cluster) -> None:
         """Two orders of two keys [redisson#1160, node-redlock#305, DistributedLock#236, medusa#16284]."""

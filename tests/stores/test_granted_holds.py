@@ -19,12 +19,12 @@ def test_what_is_given_back_while_a_renewal_runs_is_not_missing() -> None:
     holds = GrantedHolds()
     for request_id, token in enumerate((7, 8, 9)):
         holds.add("s", request_id, hold(token, "a", "b"))
-    assert holds.of("s") == {7: ("a", "b"), 8: ("a", "b"), 9: ("a", "b")}
+    assert holds.keys_by_token("s") == {7: ("a", "b"), 8: ("a", "b"), 9: ("a", "b")}
     holds.released("s", 7)
     holds.cancelled("s", 1)
     assert holds.still_held("s", {7, 8, 9}) == {9}
     holds.ended("s")
-    assert holds.of("s") == {}
+    assert holds.keys_by_token("s") == {}
 
 
 def test_sessions_that_nobody_mentions_again_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,4 +33,4 @@ def test_sessions_that_nobody_mentions_again_are_forgotten(monkeypatch: pytest.M
     holds = GrantedHolds()
     for number in range(5):
         holds.add(f"s{number}", 1, hold(number + 1, "k"))
-    assert [number for number in range(5) if holds.of(f"s{number}")] == [3, 4]
+    assert [number for number in range(5) if holds.keys_by_token(f"s{number}")] == [3, 4]

@@ -316,7 +316,7 @@ class Client(BlockingClusterCalls):
         record = record_acquire(thread.client._holds.client, key)
         return thread.run(
             thread.client._acquire_manual(key, wait, max_hold, holder, record),
-            give_back=lambda got: thread.client._release_manual(key, holder) if got else None,
+            undo_result=lambda got: thread.client._release_manual(key, holder) if got else None,
         )
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:

@@ -78,7 +78,7 @@ class BlockingLock(Generic[G]):
             thread = self._client._ensure_loop_thread()
             grant = thread.run(
                 thread.client._acquire(self._keys, self._options, self._client._holder()),
-                give_back=thread.client._release_unused,
+                undo_result=thread.client._release_unused,
             )
         except BaseException:
             self._in_use.release()

@@ -62,11 +62,11 @@ class LoopThread:
     def run(
         self,
         work: Coroutine[Any, Any, T],
-        give_back: Callable[[T], Coroutine[Any, Any, object] | None] = lambda _: None,
+        undo_result: Callable[[T], Coroutine[Any, Any, object] | None] = lambda _: None,
     ) -> T:
         """Run a coroutine on the event loop and block until it returns.
 
-        If the caller is interrupted, `work` is cancelled or `give_back` undoes its result. In a forked child this raises
+        If the caller is interrupted, `work` is cancelled or `undo_result` undoes its result. In a forked child this raises
         `ClientClosed`.
         """
         if not self.is_in_this_process:
@@ -80,7 +80,7 @@ class LoopThread:
         if self.is_stopped:
             work.close()
             raise ClientClosed("the client was closed")
-        call = CrossThreadCall(work, give_back, self._calls)
+        call = CrossThreadCall(work, undo_result, self._calls)
         try:
             self._submit_call(call)
             outcome, error = call.done.get()
@@ -191,14 +191,14 @@ class CrossThreadCall:
     def __init__(
         self,
         work: Coroutine[Any, Any, Any],
-        give_back: Callable[[Any], Coroutine[Any, Any, object] | None],
+        undo_result: Callable[[Any], Coroutine[Any, Any, object] | None],
         calls: set[CrossThreadCall],
     ) -> None:
         """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.
         self.done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
         self._work = work
-        self._give_back = give_back
+        self._undo_result = undo_result
         self._calls = calls
         self._task: asyncio.Task[Any] | None = None
         self._undo_task: asyncio.Task[object] | None = None
@@ -215,7 +215,7 @@ class CrossThreadCall:
             return self.fail_as_closed()  # it was interrupted before the loop had started the call
         if task.cancel() or task.cancelled() or task.exception() is not None:
             return None
-        work = self._give_back(task.result())
+        work = self._undo_result(task.result())
         if work is not None:
             self._undo_task = asyncio.get_running_loop().create_task(work)
         return None

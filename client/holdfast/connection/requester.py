@@ -97,7 +97,7 @@ class Requester:
     has_responded: bool = False
     """Whether any node has ever responded, which tells a restarting cluster from a wrong address."""
 
-    settle: Callable[[], None] = lambda: None
+    bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
     def send(self, entry: Entry, seconds: float) -> PendingCall | None:

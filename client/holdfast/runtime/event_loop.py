@@ -56,7 +56,7 @@ class ClientLoop:
         self._end: AsyncGenerator[None] | None = None
         self.entered: asyncio.AbstractEventLoop | None = None
         """The event loop on which `async with` entered the client, possibly before any request."""
-        requester.settle = self.bind_running_loop
+        requester.bind_loop = self.bind_running_loop
         sessions.on_all_closed = self.aclose
 
     def bind_running_loop(self) -> None:

@@ -89,11 +89,11 @@ class LeaseKeeper:
         self._renewer: asyncio.Task[None] | None = None
         self._is_sleeping = False
 
-    def begin(self, chores: BackgroundTasks, callbacks: BackgroundTasks) -> None:
+    def begin(self, background: BackgroundTasks, callbacks: BackgroundTasks) -> None:
         """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
-        self._chores, self._callbacks = chores, callbacks
-        self._renewer = chores.spawn(self._renew(is_due=False), "renew")
-        chores.spawn(self._monitor_lease(), "watch")
+        self._background, self._callbacks = background, callbacks
+        self._renewer = background.spawn(self._renew(is_due=False), "renew")
+        background.spawn(self._monitor_lease(), "watch")
         for grant in list(self._holds.values()):
             self.monitor_time_limit(grant)
 
@@ -102,12 +102,12 @@ class LeaseKeeper:
         if self._is_sleeping and self._renewer is not None and self._holds:
             self._is_sleeping = False
             self._renewer.cancel()
-            self._renewer = self._chores.spawn(self._renew(is_due=True), "renew")
+            self._renewer = self._background.spawn(self._renew(is_due=True), "renew")
 
     def monitor_time_limit(self, grant: Grant) -> None:
         """Start a task that ends the session when the grant exceeds its time limit, if it has one."""
         if grant._bound is not None:
-            self._chores.spawn(self._enforce_time_limit(grant, grant._bound), "bound")
+            self._background.spawn(self._enforce_time_limit(grant, grant._bound), "bound")
 
     def warn(self, grant: Grant) -> None:
         """Call the grant's `on_at_risk` callbacks."""

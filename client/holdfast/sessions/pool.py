@@ -45,7 +45,7 @@ class SessionPool:
         self._holds = holds
         self._settings = settings
         self._new_session_id = ports.new_session_id
-        self._chores = BackgroundTasks()
+        self._background = BackgroundTasks()
         self._shared: Session | None = None
         self._opening: asyncio.Task[Session] | None = None
         self._open: dict[Session, None] = {}
@@ -72,7 +72,7 @@ class SessionPool:
     async def session(self, ttl: float | None) -> Session:
         """Return the shared session, opening it if necessary, or open a dedicated one if `ttl` is given."""
         if ttl is not None:
-            opening = self._chores.spawn(self._open_session(ttl), "open", awaited=True)
+            opening = self._background.spawn(self._open_session(ttl), "open", awaited=True)
             try:
                 return await self._await_opening(opening)
             except asyncio.CancelledError:
@@ -83,7 +83,7 @@ class SessionPool:
         if shared is not None and shared.is_usable:
             return shared
         if self._opening is None:
-            self._opening = self._chores.spawn(self._open_shared(), "open", awaited=True)
+            self._opening = self._background.spawn(self._open_shared(), "open", awaited=True)
         return await self._await_opening(self._opening)
 
     async def _await_opening(self, opening: asyncio.Task[Session]) -> Session:
@@ -112,7 +112,7 @@ class SessionPool:
             session_id=session_id,
             lease=Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response)),
             request_timeout=self._settings.timeout,
-            callbacks=self._chores,
+            callbacks=self._background,
             forget=self._holds.forget,
             on_renewed=self._settings.on_renewed,
         )
@@ -129,10 +129,10 @@ class SessionPool:
     def resume(self) -> None:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
         self._loop = asyncio.get_running_loop()
-        self._chores = BackgroundTasks()
+        self._background = BackgroundTasks()
         self._opening = None
         for session in list(self._open):
-            session.resume(self._chores, is_held=self._holds.are_manual(session.tokens()))
+            session.resume(self._background, is_held=self._holds.are_manual(session.tokens()))
             self._register(session)
 
     def _on_session_ended(self, session: Session) -> None:
@@ -142,7 +142,7 @@ class SessionPool:
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Start a background task for which `aclose` waits."""
-        self._chores.spawn(work, name)
+        self._background.spawn(work, name)
 
     # -- closing
 
@@ -163,13 +163,13 @@ class SessionPool:
             await asyncio.gather(*closing)
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
-                    await self._chores.finish()
+                    await self._background.finish()
             except TimeoutError:
                 log.warning(
                     "callbacks or session closes were still running when the client was closed; cancelling them"
                 )
         finally:
-            self._chores.cancel()
+            self._background.cancel()
             await self._requester.transport.aclose()
             if self.on_all_closed is not None:
                 await self.on_all_closed()

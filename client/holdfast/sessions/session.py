@@ -94,7 +94,7 @@ class Session:
         self._request_timeout = request_timeout
         self._callbacks = callbacks
         self._forget = forget
-        self._chores = BackgroundTasks()
+        self._background = BackgroundTasks()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
         self._unacknowledged = CleanupRetrier(self, requester, lease, self.ids)
@@ -110,8 +110,8 @@ class Session:
         if isinstance(transport, PushTransport):
             transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
-        self._keeper.begin(self._chores, self._callbacks)
-        self._unacknowledged.begin(self._chores)
+        self._keeper.begin(self._background, self._callbacks)
+        self._unacknowledged.begin(self._background)
 
     def resume(self, callbacks: BackgroundTasks, *, is_held: bool) -> None:
         """Restart renewals and unfinished releases on a new event loop.
@@ -119,7 +119,7 @@ class Session:
         `is_held` is False if the old loop closed inside a `with` block. The holds are then lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
-        self._callbacks, self._chores = callbacks, BackgroundTasks()
+        self._callbacks, self._background = callbacks, BackgroundTasks()
         if not is_held:
             self.end("the event loop was closed while the lock was held", close=False)
             return
@@ -334,7 +334,7 @@ class Session:
         self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None
     ) -> Response | None:
         """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
-        self._requester.settle()
+        self._requester.bind_loop()
         entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
         first, sent = None, None if keys else self._requester.send(entry, self._attempt_seconds)
         if sent is not None:
@@ -355,7 +355,7 @@ class Session:
         self, request: Request, first: Response | FailedAttempt | None = None
     ) -> Response:
         """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
-        self._requester.settle()
+        self._requester.bind_loop()
         give_up_at = self._clock.now() + self._request_timeout
         response = (
             await self._requester.request(request, give_up_at=give_up_at, first=first)
@@ -441,7 +441,7 @@ class Session:
         self.is_open = False
         for sent in self._waits:
             sent.stop()
-        self._chores.cancel()
+        self._background.cancel()
         for grant in list(self._holds.values()):
             self.mark_lost(grant, code, reason)
         if close:

@@ -43,9 +43,9 @@ class CleanupRetrier:
         self.outcomes: dict[int, Request] = {}
         """The unacknowledged releases that carry an outcome, by token. A close must not overtake them."""
 
-    def begin(self, chores: BackgroundTasks) -> None:
+    def begin(self, background: BackgroundTasks) -> None:
         """Start on the running event loop, resuming the retries that an earlier loop left unfinished."""
-        self._chores = chores
+        self._background = background
         for request_id in self._ids.unsettled():
             self.withdraw(request_id)
         releases, self._releases = self._releases, []
@@ -66,17 +66,17 @@ class CleanupRetrier:
         """Retry a release in the background until it is acknowledged."""
         if not self._session.ended.done():
             self._releases.append(request)
-            self._chores.spawn(self._retry_until_acknowledged(request), "release")
+            self._background.spawn(self._retry_until_acknowledged(request), "release")
 
     def withdraw(self, request_id: int) -> None:
         """Cancel an acquire with an unknown outcome in the background, removing its waiter or its hold."""
         if not self._session.ended.done():
-            self._chores.spawn(self._withdraw(request_id), "withdraw")
+            self._background.spawn(self._withdraw(request_id), "withdraw")
 
     def acknowledge_forced(self, token: int) -> None:
         """Confirm to the cluster that the holder has seen a forced release."""
         if not self._session.ended.done():
-            self._chores.spawn(self._acknowledge_forced(token), "acknowledge")
+            self._background.spawn(self._acknowledge_forced(token), "acknowledge")
 
     async def _withdraw(self, request_id: int) -> None:
         await self._retry_until_acknowledged(bodies.CancelBody(self._session.id, request_id))

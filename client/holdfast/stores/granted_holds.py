@@ -56,11 +56,11 @@ class GrantedHolds:
         with self._gate:
             self._sessions.pop(session, None)
 
-    def of(self, session: str) -> dict[int, tuple[str, ...]]:
+    def keys_by_token(self, session: str) -> dict[int, tuple[str, ...]]:
         """Return the keys of each tracked hold of a session, by token."""
         with self._gate:
             return {each.token: each.keys for each in self._sessions.get(session, {}).values()}
 
     def still_held(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""
-        return set(missing) & self.of(session).keys()
+        return set(missing) & self.keys_by_token(session).keys()

@@ -143,7 +143,7 @@ class RedisStore:
 
     async def renew(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
-        tokens = list(self._granted.of(session))
+        tokens = list(self._granted.keys_by_token(session))
         missing: list[int] = []
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
             found = await self._call("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])

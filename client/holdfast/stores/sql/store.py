@@ -136,7 +136,9 @@ class SqlStore:
 
         def work(connection: Connection) -> int | None:
             left_ms = session_calls.renew(connection, session)
-            missing = session_calls.find_lost_holds(connection, session, self._granted.of(session))
+            missing = session_calls.find_lost_holds(
+                connection, session, self._granted.keys_by_token(session)
+            )
             if not self._granted.still_held(session, missing):
                 return left_ms
             session_calls.expire(connection, session)
