@@ -17,8 +17,14 @@ import re
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from holdfast.fencing import checked_fence, checked_keys, refusals_told, statements
-from holdfast.fencing.statements import FenceTable
+from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.statements import (
+    COLUMNS,
+    FenceTable,
+    render_statement,
+    returns_rows,
+    unsupported_database_error,
+)
 from holdfast.fencing.transactions import refuse_async, within_transaction
 
 if TYPE_CHECKING:
@@ -88,7 +94,7 @@ class DbapiGuard:
     ) -> None:
         dialect = DRIVERS.get(driver.__name__)
         if dialect is None:
-            raise statements.unsupported_database_error(driver.__name__)
+            raise unsupported_database_error(driver.__name__)
         if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(f"a table name must be letters, digits and underscores, not {table!r}")
         self._dialect = dialect
@@ -104,9 +110,7 @@ class DbapiGuard:
         Args:
             connection: A connection to the protected database.
         """
-        self._floors(connection).execute(
-            f"CREATE TABLE IF NOT EXISTS {{table}} {statements.COLUMNS}", {}
-        )
+        self._floors(connection).execute(f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {})
 
     def raise_floor(self, connection: Connection, keys: str | Sequence[str], fence: int) -> None:
         """Record `fence` as the highest seen for all keys, unless it is stale.
@@ -144,12 +148,12 @@ class DbapiGuard:
         refuse_async(connection)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
-            statement, parameters = statements.render_statement(
+            statement, parameters = render_statement(
                 template, values, table=self._table, paramstyle=self._paramstyle
             )
             cursor: Cursor
             with closing(connection.cursor()) as cursor:
                 cursor.execute(statement, parameters)
-                return cursor.fetchall() if statements.returns_rows(template) else ()
+                return cursor.fetchall() if returns_rows(template) else ()
 
         return FenceTable(self._dialect, execute)

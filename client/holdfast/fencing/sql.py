@@ -26,8 +26,13 @@ from sqlalchemy import BigInteger, CheckConstraint, Column, MetaData, String, Ta
 from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast import wire
-from holdfast.fencing import checked_fence, checked_keys, refusals_told, statements
-from holdfast.fencing.statements import FenceTable
+from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.statements import (
+    DIALECTS,
+    FenceTable,
+    render_statement,
+    unsupported_database_error,
+)
 from holdfast.fencing.transactions import refuse_async, within_transaction
 
 if TYPE_CHECKING:
@@ -59,7 +64,7 @@ def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sql
         return sqlite.insert(table)
     if name == "postgresql":
         return postgresql.insert(table)
-    raise statements.unsupported_database_error(name)
+    raise unsupported_database_error(name)
 
 
 def fences_table(metadata: MetaData, name: str = "fences") -> Table:
@@ -143,11 +148,11 @@ class SqlGuard:
 
     def _floors(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect
-        if dialect.name not in statements.DIALECTS:
-            raise statements.unsupported_database_error(dialect.name)
+        if dialect.name not in DIALECTS:
+            raise unsupported_database_error(dialect.name)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
-            statement, parameters = statements.render_statement(
+            statement, parameters = render_statement(
                 template,
                 values,
                 table=dialect.identifier_preparer.format_table(self._table),

@@ -253,7 +253,7 @@ def _lock_body(lock: LockView) -> dict[str, Any]:
 def _convert_previous_hold(previous: locks.Previous | None) -> table.Previous | None:
     if previous is None:
         return None
-    ended = cast("Ended", previous.ended)
+    ended = cast("table.Ended", previous.ended)
     return table.Previous(previous.token, ended, resolved=previous.resolved, failed=previous.failed)
 
 
