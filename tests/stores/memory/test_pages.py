@@ -25,7 +25,7 @@ async def dead_client(
             await grant.checkpoint(checkpoint)
         session = grant._session
         assert session is not None
-        session._chores.cancel()
+        session._background.cancel()
         yield
 
 
