@@ -387,7 +387,7 @@ def test_lock_takes_its_options(
         seen.append(request)
         return 0
 
-    monkeypatch.setattr("holdfast.cli.commands.lock.run_under_lock", lock)
+    monkeypatch.setattr("holdfast.cli.lock_runner.run_under_lock", lock)
     assert run("lock", *words, "k", "--", "true").exit_code == 0
     assert seen[0].options == options
 
@@ -407,7 +407,7 @@ def test_elect_campaigns_until_it_leads(monkeypatch: pytest.MonkeyPatch) -> None
         seen.append(request)
         return 75
 
-    monkeypatch.setattr("holdfast.cli.commands.elect.run_under_lock", lock)
+    monkeypatch.setattr("holdfast.cli.lock_runner.run_under_lock", lock)
     assert run("elect", "boss", "--", "run", "it").exit_code == 75
     assert (seen[0].key, seen[0].command, seen[0].wait) == ("boss", ("run", "it"), None)
 

@@ -17,9 +17,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
-from holdfast import table
 from holdfast.stores.waiting import wait_for_event_or_deadline
-from holdfast.table import Acquire, Entry, Granted, Operation, Origin, Outcome, Queued, Refused
+from holdfast.table import (
+    Acquire,
+    Entry,
+    Granted,
+    Limits,
+    Machine,
+    Operation,
+    Origin,
+    Outcome,
+    Queued,
+    Refused,
+    ReleaseWithOutcome,
+    Withdraw,
+)
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
@@ -82,16 +94,16 @@ class MemoryNode:
         clock: Clock,
         *,
         wall_ms: Callable[[], int],
-        limits: table.Limits | None = None,
+        limits: Limits | None = None,
         tokens: TokenRange | None = None,
         ownership_loss_reason: Callable[[], str | None] = lambda: None,
     ) -> None:
         self.clock: Final = clock
-        self.limits: Final = limits or table.Limits()
+        self.limits: Final = limits or Limits()
         self._wall_ms = wall_ms
         self._ownership_loss_reason = ownership_loss_reason
         self._mutex = threading.Lock()
-        self._machine = table.Machine(self.limits)
+        self._machine = Machine(self.limits)
         self._tokens = tokens or TokenRange()
         state = self._machine.state
         # Earlier processes issued the tokens up to this one, so their outcomes are unknown.
@@ -126,7 +138,7 @@ class MemoryNode:
             raise AssertionError("a waiter was woken without an outcome")
         return waiting.outcome
 
-    def read(self, query: Callable[[table.Machine], T]) -> T:
+    def read(self, query: Callable[[Machine], T]) -> T:
         """Run a query on the lock table under the mutex. The query must not change the table or keep references into it."""
         with self._mutex:
             self._advance_time()
@@ -262,12 +274,12 @@ class MemoryNode:
         """Withdraw a cancelled caller's acquire, or release its unseen grant if it has no request id."""
         with self._mutex:
             if self._waiting.pop(waiting.sequence, None) is not None:
-                self._submit(table.Withdraw(NODE_NAME, BOOT, waiting.sequence))
+                self._submit(Withdraw(NODE_NAME, BOOT, waiting.sequence))
                 return
             outcome, operation = waiting.outcome, waiting.operation
             has_request_id = isinstance(operation, Acquire) and operation.request_id is not None
             if isinstance(outcome, Granted) and not has_request_id:
-                self._submit(table.ReleaseWithOutcome(outcome.session, outcome.token, "unused"))
+                self._submit(ReleaseWithOutcome(outcome.session, outcome.token, "unused"))
 
 
 class ExpiryTimer:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
-from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquire
+from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Granted, HolderView, Refusal, StoreAcquire
 from holdfast.stores.sql import endings, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records
 from holdfast.stores.sql.notify import wake
@@ -164,7 +164,7 @@ def _grant(
         recovering = found[key].token if key in found else None
         records.write(connection, [key], token=token, digest=digest, recovering=recovering)
     previous = tuple(free[key] for key in request.keys)
-    horizon = max(0, token - base.PREVIOUS_HOLDS_RETAINED)
+    horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
     granted = Granted(token, request.keys, int(remaining_ms), previous, horizon, recovering)
     outcome = outcomes.encode_grant(granted)
     if number is None:
