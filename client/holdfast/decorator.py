@@ -149,7 +149,13 @@ def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
 class KeyTemplates:
     """Templates such as `"customers/{customer}"` that build lock keys from the arguments of a function."""
 
-    def __init__(self, function: Callable[..., object], templates: str | Sequence[str]) -> None:
+    def __init__(
+        self,
+        function: Callable[..., object],
+        templates: str | Sequence[str],
+        to_text: Callable[[Any], str] = str,
+    ) -> None:
+        self._to_text = to_text
         self._name = function_name(function)
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters
@@ -229,7 +235,7 @@ class KeyTemplates:
             raise ValueError(
                 f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
             )
-        text = str(value)
+        text = self._to_text(value)
         if not text:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:

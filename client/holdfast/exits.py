@@ -6,9 +6,11 @@ blocks unwind and `asyncio.run` cancels its tasks. No lock is released while its
 
 from __future__ import annotations
 
+import inspect
 import signal
 import sys
 import threading
+import traceback
 from typing import TYPE_CHECKING, Final, NoReturn
 
 if TYPE_CHECKING:
@@ -23,8 +25,17 @@ terminated: Final = threading.Event()
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """Return whether leaving a block with `error` means that its work failed. `sys.exit(0)` reports success."""
-    return error is not None and not (isinstance(error, SystemExit) and error.code in (0, None))
+    """Return whether leaving a block with `error` means that its work failed.
+
+    `sys.exit(0)` reports success, unless a signal handler called it. A handler is recognised by its frame argument.
+    """
+    if not isinstance(error, SystemExit) or error.code not in (0, None):
+        return error is not None
+    for frame, _line in list(traceback.walk_tb(error.__traceback__))[1:]:
+        names, rest, _, values = inspect.getargvalues(frame)
+        if any(map(inspect.isframe, (*map(values.get, names), *values.get(rest or "", ())))):
+            return True
+    return False
 
 
 def release_on_sigterm() -> bool:

@@ -11,6 +11,8 @@ import functools
 import inspect
 from contextlib import nullcontext
 from dataclasses import fields
+from datetime import UTC, datetime
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast import tracing
@@ -114,9 +116,9 @@ class OnceFunction:
         further = options.pop("lock", None) or ()
         self._function = function
         self._name = function_name(function)
-        self._keys = KeyTemplates(
-            function, [key, *([further] if isinstance(further, str) else further)]
-        )
+        self._keys = KeyTemplates(function, key, _canonical_text)
+        # Rendered as by `locked`, so that both decorators exclude each other.
+        self._lock_keys = KeyTemplates(function, further) if further else None
         self._digest = PayloadDigest(function, options.pop("payload", None))
         self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
         self._no_effect = _exception_classes(options.pop("no_effect", ()))
@@ -203,7 +205,9 @@ class OnceFunction:
     ) -> tuple[tuple[str, ...], str, ResultCodec]:
         """Do everything that can fail because of the arguments or annotations, before the attempt begins."""
         arguments = self._keys.bind(args, kwargs)
-        keys = tuple(dict.fromkeys(self._keys.render(arguments)))
+        keys = tuple(self._keys.render(arguments))
+        if self._lock_keys is not None:
+            keys = tuple(dict.fromkeys((*keys, *self._lock_keys.render(arguments))))
         return keys, self._digest(arguments), self._codec
 
     @functools.cached_property
@@ -246,9 +250,9 @@ class OnceFunction:
     def _checked_recovery(self, grant: Grant, found: Any) -> Any:
         # A slow `recover` may have outlived the lease, and another worker may have run the body since.
         grant._raise_if_lost()
-        if found is None and not self._codec.accepts_none:
+        if not found and self._codec.encode_plain(found) is None:
             raise TypeError(
-                f"recover returned None, which {self._name} cannot return, so {grant.key!r} stays in doubt; "
+                f"recover returned {found!r}, which {self._name} cannot return, so {grant.key!r} stays in doubt; "
                 "return holdfast.NOT_DONE if the work did not happen"
             )
         return found
@@ -294,6 +298,15 @@ def _set_outcome(span: Any, recovered: object) -> None:
     span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
 
 
+def _canonical_text(value: object) -> str:
+    """Render a value for a key, so that arguments with the same digest also give the same key."""
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if isinstance(value, Decimal):
+        return f"{value:f}".rstrip("0").rstrip(".") if "." in f"{value:f}" else f"{value:f}"
+    return str(value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo else value)
+
+
 def _exception_classes(given: Any) -> tuple[type[BaseException], ...]:
     classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
     for each in classes:
@@ -314,6 +327,13 @@ def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) ->
     bound.apply_defaults()
     bound.arguments = {each: bound.arguments.get(each) for each in signature.parameters}
     args, kwargs = _recover_arguments(recover, bound)
+    for own, other, _ in zip(
+        signature.parameters, inspect.signature(recover).parameters, args, strict=False
+    ):
+        if own != other and other in signature.parameters:
+            raise TypeError(
+                f"recover would get {own!r} as {other!r}; give it the parameters of {name}"
+            )
     try:
         inspect.signature(recover).bind(*args, **kwargs)
     except TypeError as error:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
+import sys
 
 import pytest
 
@@ -23,6 +25,16 @@ def by_block(hf, error=TimeoutError, **options):
 
 def by_sigterm(hf):
     by_block(hf, SystemExit)
+
+
+def by_a_signal_handler_that_exits_with_0(hf):
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        with contextlib.suppress(SystemExit), hf.lock("k") as grant:
+            grant.checkpoint("charged")
+            signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def by_decorator(hf):
@@ -64,6 +76,7 @@ def by_leaving_the_client(hf):
     [
         by_block,
         by_sigterm,
+        by_a_signal_handler_that_exits_with_0,
         by_decorator,
         by_release,
         by_release_lock,

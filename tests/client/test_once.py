@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import enum
 import socket
 from dataclasses import dataclass
+from decimal import Decimal
 
 import pytest
 
@@ -32,6 +34,7 @@ def generator(payment):
         (generator, {}, "generator"),
         (body, {"recover": coroutine}, "blocking"),
         (body, {"recover": lambda: None}, "must accept"),
+        (body, {"recover": lambda amount, other: None}, "would get"),
         (body, {"no_effect": (KeyboardInterrupt,)}, "no_effect"),
         (body, {"payload": ["amuont"]}, "amuont"),
         (body, {"lock": "{customer}"}, "customer"),
@@ -76,10 +79,11 @@ def test_a_local_dataclass_is_restored_and_can_be_supplied_by_an_operator(hf):
     assert collect("p") == Receipt("ch_1")
 
 
-def test_a_lookup_that_returns_none_does_not_mark_the_payment_as_paid(hf):
+@pytest.mark.parametrize("nothing", [None, False, []])
+def test_an_empty_lookup_does_not_mark_the_payment_as_paid(hf, nothing):
     seen = []
 
-    @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)))
+    @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)) or nothing)
     def collect(payment, amount=5) -> dict:
         raise TimeoutError
 
@@ -125,3 +129,14 @@ def test_an_ordinary_lock_has_no_idempotency_key(hf):
     """One key for all payments of a customer would make the provider drop the second payment."""
     with hf.lock("customer") as grant:
         assert not hasattr(grant, "idempotency_key")
+
+
+def test_equal_arguments_give_one_key(hf):
+    """A message may reach one worker with an enum, and another with its value after a trip through JSON."""
+    action, runs = enum.Enum("Action", {"COLLECT": "collect"}, type=str), []
+    collect = hf.once("{action}/{number}")(
+        lambda action, number: runs.append(holdfast.current_grant().key)
+    )
+    collect(action.COLLECT, Decimal("100.0"))
+    collect("collect", Decimal(100))
+    assert runs == ["collect/100"]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
 from uuid import UUID
 
@@ -71,6 +72,20 @@ class Model(pydantic.BaseModel):
     extra: dict = {}
 
 
+class Envelope(pydantic.BaseModel, Generic[T]):
+    item: T
+    link: pydantic.HttpUrl
+    at: pydantic.AwareDatetime
+
+
+@dataclass
+class PartialRefund(Refund):
+    rest: int
+
+
+class RefundPage(Page[Refund]): ...
+
+
 class Struct(msgspec.Struct):
     value: Any
 
@@ -130,6 +145,14 @@ def test_plain_data_keeps_its_types_under_any_annotation(value, annotation):
         (Status, Status.PAID),
         (Model, Model(amount=TEN)),
         (Model, Model(amount=TEN, extra={"fee": TEN})),
+        (
+            Envelope[Refund],
+            Envelope[Refund](
+                item=Refund("r", TEN), link="https://example.com/", at=NOON.isoformat()
+            ),
+        ),
+        (Refund, PartialRefund("r", TEN, 1)),
+        (RefundPage, RefundPage([Refund("r", TEN)])),
         (Struct, Struct(TEN)),
         (Attrs, Attrs(TEN)),
         (tuple[int, ...], (1, 2)),
@@ -160,6 +183,32 @@ def test_the_stored_form_is_pinned(annotation, value, text):
 def test_a_value_that_would_not_come_back_is_refused(value):
     with pytest.raises(CONVERSION_ERRORS):
         ResultCodec(Any, {}).encode(value)
+
+
+def test_a_changed_annotation_does_not_change_a_stored_result():
+    later = make_dataclass("Cents", [("note", str, "")], bases=(Cents,))
+    assert vars(ResultCodec(later, {}).decode(ResultCodec(Cents, {}).encode(Cents(10)))) == {
+        "amount": 1000,
+        "note": "",
+    }
+    declined, twin = make_dataclass("Declined", ["id"]), make_dataclass("Twin", ["id"])
+    refund = Refund("r", TEN)
+    assert (
+        ResultCodec(declined | Refund, {}).decode(ResultCodec(Refund, {}).encode(refund)) == refund
+    )
+    assert ResultCodec(twin | declined, {}).decode(
+        ResultCodec(declined | twin, {}).encode(declined(1))
+    ) == declined(1)
+
+
+def test_the_keywords_of_a_partial_count():
+    def charge(amount): ...
+
+    assert (
+        digest(partial(charge, amount=10))
+        == digest(charge, 10)
+        != digest(partial(charge, amount=90))
+    )
 
 
 def digest(function, *args, payload=None, **kwargs):

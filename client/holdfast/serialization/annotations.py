@@ -7,7 +7,7 @@ import sys
 import typing
 from collections.abc import Callable
 from enum import Enum
-from types import SimpleNamespace
+from types import SimpleNamespace, UnionType
 from typing import Any
 
 from holdfast.serialization.records import field_names
@@ -32,44 +32,54 @@ def return_type(function: Callable[..., object], scope: dict[str, Any]) -> Any:
     annotation = inspect.signature(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any
+    function = getattr(function, "func", function)  # of a partial
     return _resolve(annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope)
 
 
 def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
     """Return the types that a result may contain, by name. Raise `TypeError` if the annotation requires an unsupported class."""
-    classes, seen, pending = dict(BUILT_IN), set[Any](), [annotation]
-    while pending:
+    classes, seen = dict(BUILT_IN), set[Any]()
+    # Optional types come last and may be unsupported: subclasses, and the fields of pydantic models, which encode themselves.
+    required, optional = [annotation], list[Any]()
+    while pending := required or optional:
         each = pending.pop()
         origin, arguments = typing.get_origin(each), typing.get_args(each)
         if origin is typing.Literal:
             pending += map(type, arguments)
-        elif origin is not None:
-            pending += arguments
-            if isinstance(origin, type) and field_names(origin) is not None:
-                pending.append(origin)
-        elif not isinstance(each, type):
-            alias = getattr(each, "__supertype__", None) or getattr(each, "__value__", None)
-            if alias is not None and each not in seen:
-                seen.add(each)
-                pending.append(alias)
-        elif each not in seen:
-            seen.add(each)
-            pending += _register(each, classes, scope)
+        elif origin not in (None, each):
+            pending += (origin, *arguments)
+        elif id(each) not in seen:
+            seen.add(id(each))
+            try:
+                pending += _register(each, classes, scope, optional)
+            except (TypeError, NameError):
+                if pending is required:
+                    raise
     return classes
 
 
-def _register(kind: type, classes: dict[str, type], scope: dict[str, Any]) -> list[Any]:
-    """Add a record class or an enum to `classes`, and return the types of its fields."""
-    if typing.is_typeddict(kind):
+def _register(
+    kind: Any, classes: dict[str, type], scope: dict[str, Any], optional: list[Any]
+) -> list[Any]:
+    """Add a record class or an enum to `classes`, and return the further types that it requires."""
+    if kind is typing.Self:
+        raise TypeError("Self does not name a class")
+    if not isinstance(kind, type):  # perhaps a NewType or a type alias
+        return [getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)]
+    if hasattr(kind, "__required_keys__"):  # a TypedDict
         return list(typing.get_type_hints(kind, localns=scope).values())
     names = () if issubclass(kind, Enum) else field_names(kind)
     if names is None:
-        is_general = kind in (Any, object) or kind.__module__ == "collections.abc"
+        is_general = kind in (object, UnionType) or kind.__module__ in ("typing", "collections.abc")
         if not (is_general or kind in LITERALS or kind in BUILT_IN.values()):
             raise TypeError(f"{kind.__name__} cannot be stored")
         return []
     classes.setdefault(kind.__name__, kind)
     classes[f"{kind.__module__}.{kind.__qualname__}"] = kind
+    optional += (*kind.__subclasses__(), *getattr(kind, "__orig_bases__", ()))
+    if hasattr(kind, "model_fields"):
+        optional += [field.annotation for field in kind.model_fields.values()]
+        return []
     return [
         _resolve(
             annotation,
@@ -89,4 +99,4 @@ def _nested_classes(kind: type) -> dict[str, Any]:
 def _resolve(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
     """Evaluate one annotation alone, because those beside it may name imports that only type checkers see."""
     holder = SimpleNamespace(__annotations__={"value": annotation})
-    return typing.get_type_hints(holder, module, {"Any": Any} | scope)["value"]
+    return typing.get_type_hints(holder, module, {"Any": Any, "typing": typing} | scope)["value"]

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
 from enum import Enum
+from functools import partial
 from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
@@ -46,6 +47,8 @@ class PayloadDigest:
                     f"payload names {name!r}, which is not an argument; choose from: {', '.join(parameters)}"
                 )
             parameter = parameters[name]
+            if isinstance(function, partial) and name in function.keywords:
+                parameter = parameter.replace(default=parameter.empty)  # an argument, not a default
             getter = operator.attrgetter(attributes) if attributes else None
             omitted = None if attributes else _encode_default(parameter)
             self._paths.append((path, name, getter, parameter.default, omitted))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import inspect
 from typing import Any
 
 import msgspec
@@ -31,12 +33,19 @@ def fields_of(value: object) -> dict[str, Any] | None:
 
 
 def build_record(kind: Any, fields: dict[str, Any]) -> object:
-    """Rebuild a record from its fields, without running converters and `__post_init__` a second time."""
+    """Rebuild a record with exactly these field values, even if its constructor converts them."""
     if hasattr(kind, "model_construct"):
         return kind.model_construct(**fields)
-    if issubclass(kind, tuple | msgspec.Struct) or set(fields) != set(field_names(kind) or ()):
-        return kind(**fields)  # fills in the defaults of fields that were added since
-    record = object.__new__(kind)
+    if issubclass(kind, tuple | msgspec.Struct):
+        return kind(**fields)
+    try:
+        # The constructor supplies derived attributes, and the defaults of fields that were added since.
+        accepted = inspect.signature(kind).parameters
+        record = kind(**copy.deepcopy({name: fields[name] for name in fields if name in accepted}))
+    except Exception:  # it may reject values that it has already converted
+        if not fields.keys() >= set(field_names(kind) or ()):
+            raise
+        record = object.__new__(kind)
     for name, value in fields.items():
         object.__setattr__(record, name, value)
     return record

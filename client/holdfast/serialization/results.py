@@ -26,6 +26,7 @@ CONVERSION_ERRORS: Final = (
     LookupError,
     ArithmeticError,
     AttributeError,
+    AssertionError,
     RecursionError,
     msgspec.MsgspecError,
 )
@@ -42,11 +43,10 @@ class ResultCodec:
         options = typing.get_args(annotation) if is_union else (annotation,)
         self._decoders = [decoder for each in options if (decoder := _decoder_for(each))]
         self._accepts_text = any(each in (str, Any, object) for each in options)
-        self.accepts_none: Final[bool] = any(each in (type(None), Any, object) for each in options)
 
     def encode(self, value: object) -> str:
         """Encode a return value as JSON text that decodes to an equal value."""
-        text = self._encode_plain(value)
+        text = self.encode_plain(value)
         if text is None:
             text = _encode({_TAG: to_tagged(value, self._classes)}).decode()
             if not self._is_same(self.decode(text), value):
@@ -61,17 +61,23 @@ class ResultCodec:
         """Decode a stored result. If the function returns text, input that is not JSON is returned unchanged."""
         if text.startswith(_TAGGED_PREFIX):
             return from_tagged(msgspec.json.decode(text)[_TAG], self._classes)
-        reasons = []
+        reasons, values = [], []
         for decoder in self._decoders:
             try:
-                return decoder.decode(text)
+                values.append(decoder.decode(text))
             except msgspec.DecodeError as error:
                 reasons.append(str(error))
+        if len(values) > 1:  # of a union, keep the members that drop no field
+            values = [each for each in values if _encode(each).decode() == text] or values
+            if len(values) > 1:
+                raise ValueError("the result fits several members of the union")
+        if values:
+            return values[0]
         if self._accepts_text:
             return text
         raise ValueError("; ".join(reasons) or "the return type cannot be read from plain JSON")
 
-    def _encode_plain(self, value: object) -> str | None:
+    def encode_plain(self, value: object) -> str | None:
         """Return `value` as plain JSON, or None if that would not restore it."""
         try:
             text = _encode(value).decode()
@@ -92,7 +98,11 @@ class ResultCodec:
                     *map(type, copy),
                     *map(type, copy.values()),
                 ]
-        return _encode(to_tagged(copy, self._classes)) == _encode(to_tagged(value, self._classes))
+        try:
+            expected = _encode(to_tagged(value, self._classes))
+        except TypeError:  # a pydantic model may have field types that only it can encode
+            return hasattr(kind, "model_dump") and vars(copy) == vars(value)
+        return _encode(to_tagged(copy, self._classes)) == expected
 
 
 def _decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None:
