@@ -228,8 +228,8 @@ def peer_frames(level: int) -> dict[str, str]:
 class KeptCluster(LocalCluster):
     """Its name is part of its files, so it is always the same."""
 
-    def _config(self) -> str:
-        lines = super()._config().splitlines()
+    def _render_config(self) -> str:
+        lines = super()._render_config().splitlines()
         return "\n".join([f"cluster: {CLUSTER}", *lines[1:]]) + "\n"
 
 

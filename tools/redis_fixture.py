@@ -22,8 +22,8 @@ import redis
 
 from holdfast import wire
 from holdfast.runtime.clock import BootClock
-from holdfast.stores.base import StoreTransport
 from holdfast.stores.redis.store import RedisStore
+from holdfast.stores.transport import StoreTransport
 from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.servers.redis import RedisServer
 

@@ -206,7 +206,7 @@ def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
     wanted = {
         "if stands is not None and (is_joinable(stands, terms)):": "client/holdfast/table/table.py",
-        "_notes_on(noted, keys) if True else (),": "client/holdfast/table/table.py",
+        "_checkpoints_of(checkpoints, keys) if True else (),": "client/holdfast/table/table.py",
     }
     mutants = {}
     for after, path in wanted.items():

@@ -159,7 +159,9 @@ def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
     hold = SimpleNamespace(session="s", owner=None, context=None, keys=("k",))
     session = SimpleNamespace(owner=None, deadline_ms=60_000)
     state = SimpleNamespace(holds={4: hold}, sessions={"s": session}, cluster_time_ms=0)
-    seen.servers[0].node = SimpleNamespace(is_whole=True, machine=SimpleNamespace(state=state))
+    seen.servers[0].node = SimpleNamespace(
+        is_table_readable=True, machine=SimpleNamespace(state=state)
+    )
     watched = leaks.Leaks(seen, seen.health.majority)
     watched.start()
     seen.world.run(4 * SECOND)

@@ -26,13 +26,13 @@ WITHIN_SECONDS = 60.0
 class Kept(LocalCluster):
     """The cluster of the kept directories: its name is in its files."""
 
-    def _config(self) -> str:
-        return "\n".join(["cluster: kept", *super()._config().splitlines()[1:]]) + "\n"
+    def _render_config(self) -> str:
+        return "\n".join(["cluster: kept", *super()._render_config().splitlines()[1:]]) + "\n"
 
     def hold_at(self, level: int | None) -> None:
         """For the processes that are started from now on."""
         self._settings = "" if level is None else f"format_level_max: {level}"
-        self.config_path.write_text(self._config())
+        self.config_path.write_text(self._render_config())
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -308,7 +308,9 @@ async def test_a_caller_who_has_this_address_learns_whom_it_is_for(
     network, ears = two
     host, port = network.config.members["n2"]
     async with holdfast.connect(f"http://{host}:{port}", timeout=60.0) as client:
-        with pytest.raises(holdfast.BadRequest, match="this port is for the other nodes; callers"):
+        with pytest.raises(
+            holdfast.BadRequest, match="this port is for the other nodes; send HTTP"
+        ):
             await client.acquire_lock("k")
     assert set(network.stats.rejected) == {"HTTP"}
     assert ears.events == []
