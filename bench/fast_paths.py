@@ -27,7 +27,6 @@ from measuring import FOLDER
 from peers.holdfast_client import leader_url
 
 import holdfast
-import redis_port
 from holdfast_coordinator.local_cluster import LocalCluster
 
 Load = Callable[[LocalCluster], Awaitable[float]]
@@ -62,33 +61,16 @@ async def http_load(cluster: LocalCluster) -> float:
     return float(result["per_second"])
 
 
-async def redis_load(cluster: LocalCluster) -> float:
-    """Return lock cycles a second of redis-py on the Redis port."""
-    ports = [int(address.rpartition(":")[2]) for address in cluster.redis.values()]
-    return float((await redis_port.window(ports, [], 64, 0, 1.0))["per_second"])
-
-
 LOADS: Final[dict[str, Load]] = {
     "256 tasks": partial(client_load, 256),
     "wrk, 64 connections": http_load,
-    "redis-py, 64 clients": redis_load,
 }
 PATHS: Final = {
-    "table": (
-        "holdfast.table.fast_path.apply_or_defer",
-        "lambda state, operations, out: operations",
-        "256 tasks",
-    ),
     "client": ("holdfast.connection.requester.Requester.send", "lambda *_: None", "256 tasks"),
     "http": (
         "holdfast_coordinator.http.server.connections.can_use_fast_path",
         "lambda: False",
         "wrk, 64 connections",
-    ),
-    "redis": (
-        "holdfast_coordinator.redis.connection.CommandDispatcher.fast_path_caller",
-        "None",
-        "redis-py, 64 clients",
     ),
 }
 """For each fast path: its entry point, the source of a replacement that switches it off, and the load that favours it most."""
@@ -102,9 +84,9 @@ async def measure_gain(name: str, rounds: int, directory: Path) -> list[float]:
         f"from unittest.mock import patch\npatch({target!r}, {replacement}).start()\n"
     )
     async with contextlib.AsyncExitStack() as stack:
-        fast = await stack.enter_async_context(LocalCluster(directory / "on", redis=True))
+        fast = await stack.enter_async_context(LocalCluster(directory / "on"))
         with patch.dict(os.environ, PYTHONPATH=str(directory)):
-            general = await stack.enter_async_context(LocalCluster(directory / "off", redis=True))
+            general = await stack.enter_async_context(LocalCluster(directory / "off"))
         ratios = []
         for _ in range(rounds + 1):
             rate = await LOADS[load](fast)

@@ -224,6 +224,8 @@ class KeyTemplates:
     def _render(self, path: str, arguments: dict[str, Any]) -> str:
         name, _, attributes = path.partition(".")
         value = operator.attrgetter(attributes)(arguments[name]) if attributes else arguments[name]
+        if type(value) is str and value and invalid_key_reason(value) is None:
+            return value
         kind: Any = type(value)
         if value is None:
             raise ValueError(f"{path} is None: every such call would share one lock")

@@ -66,7 +66,7 @@ async def step_down(cluster: Kept, http: aiohttp.ClientSession, work: Work) -> N
     )
     said = (await process.communicate())[0].decode().split()
     assert process.returncode == 0
-    assert said[1:] == ["leads", "now"]
+    assert said[1:] == ["is", "now", "the", "leader"]
     assert said[0] in set(cluster.names) - {before}
     await until(lambda: len(work.tokens) > done)
 

@@ -94,10 +94,7 @@ class ResultCodec:
         if kind is dict:
             types = [*map(type, value), *map(type, value.values())]
             if LITERALS.issuperset(types):
-                return bool(copy == value) and types == [
-                    *map(type, copy),
-                    *map(type, copy.values()),
-                ]
+                return repr(copy) == repr(value)
         try:
             expected = _encode(to_tagged(value, self._classes))
         except TypeError:  # a pydantic model may have field types that only it can encode

@@ -78,7 +78,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
     if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
         fields = (_ACQUIRE_TAG, *values[:-1])
         if (terms := operation.terms) is not DEFAULT_TERMS and terms != DEFAULT_TERMS:
-            fields += (encode_terms(terms),)
+            fields += (terms if astuple(terms)[-1] else encode_terms(terms),)
     try:
         return EncodedOperation(_encode(fields))
     except UnicodeEncodeError:

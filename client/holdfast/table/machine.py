@@ -32,7 +32,6 @@ from typing import Any, Final
 
 from holdfast import wire
 from holdfast.table import (
-    fast_path,
     holder_rules,
     lease_rules,
     levels,
@@ -137,7 +136,7 @@ class Machine:
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
             yield from rules.expire(state, record, out) or ()
             yield
-        for origin, operation in fast_path.apply_or_defer(state, rest, out):
+        for origin, operation in rest:
             if (
                 state.level < levels.HIGHEST_LEVEL
                 and levels.required_level(operation) > state.level

@@ -8,6 +8,7 @@ peer_connection.py defines the order of the handshake, and core/messages.py the 
 
 from __future__ import annotations
 
+import functools
 import hmac
 import struct
 from typing import TYPE_CHECKING, Any
@@ -113,7 +114,15 @@ def verify_frame(key: bytes, sequence: int, frame: bytes) -> bytes:
 
 
 def _compute_mac(key: bytes, sequence: int, body: bytes) -> bytes:
-    return hmac.digest(key, _SEQUENCE.pack(sequence) + body, "sha256")[:MAC_BYTES]
+    code = _keyed_hmac(key).copy()
+    code.update(_SEQUENCE.pack(sequence) + body)
+    return code.digest()[:MAC_BYTES]
+
+
+@functools.lru_cache
+def _keyed_hmac(key: bytes) -> hmac.HMAC:
+    """Return an HMAC to copy for each frame, because keying it costs more than hashing a small frame."""
+    return hmac.new(key, digestmod="sha256")
 
 
 def decode_body(body: bytes, entry_bytes_max: int) -> tuple[int, list[Any]]:
