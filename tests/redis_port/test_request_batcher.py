@@ -37,8 +37,7 @@ def node() -> Node:
 def batcher(node: Node, monkeypatch: pytest.MonkeyPatch) -> RequestBatcher:
     """Which waits for an hour, if it waits."""
     monkeypatch.setattr(module, "BATCH_DELAY_SECONDS_MAX", 3600)
-    nothing = cast("Any", None)
-    batcher = RequestBatcher(cast("Any", node), nothing, nothing, nothing)
+    batcher = RequestBatcher(cast("Any", node))
     batcher.latency_seconds = 10_000
     return batcher
 

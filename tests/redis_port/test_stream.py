@@ -49,7 +49,6 @@ class Asked:
         self.stream = stream
         self.has_quit = self.has_ended = False
         self.handshake = SimpleNamespace(version=2, identity="somebody")
-        self.fast_path_caller = None
         self.asked: list[bytes] = []
 
     def handle_request(self, request: list[bytes]) -> None:
@@ -77,7 +76,7 @@ class Connected:
             self.client.handshake.identity = identity
             return cast("CommandDispatcher", self.client)
 
-        self.stream = RedisStream(begin, cast("Any", None))
+        self.stream = RedisStream(begin)
         self.stream.release_slot = lambda: None
         self.stream.connection_made(cast("Any", self.transport))
 

@@ -10,7 +10,6 @@
     view.py             Redis keys on top of the lock table; a request's writes become one operation
     requests.py         submission and retry of requests
     request_batcher.py  batching of concurrent requests into one log entry
-    fast_path.py        direct translation of SET NX and of the standard release script
     redisson.py         Redisson's hash-based locks
     signals.py          waiting for a lock with BLPOP
     subscriptions.py    waiting for a lock with SUBSCRIBE

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
-from holdfast.table.operations import Acquire
 from holdfast_coordinator.redis import commands
 from holdfast_coordinator.redis.handshake import HANDSHAKE_COMMANDS, ClientHandshake
 from holdfast_coordinator.redis.protocol import (
@@ -22,7 +21,6 @@ from holdfast_coordinator.redis.protocol import (
     ErrorReply,
     PushSequence,
     Reply,
-    RequestReader,
     Response,
     StatusReply,
 )
@@ -40,10 +38,6 @@ from holdfast_coordinator.redis.view import CommandError, KeyspaceView, require_
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node.types import Unknown
-    from holdfast_coordinator.redis.request_batcher import FastPathRequest
-    from holdfast_coordinator.redis.view import Caller
 
 _log = structlog.get_logger("holdfast.redis")
 
@@ -80,7 +74,7 @@ class CommandDispatcher:
         self._disconnected = disconnected
         self._respond = respond
         self.handshake: Final = handshake
-        self.current_request: PendingRequest | FastPathRequest | None = None
+        self._current_request: PendingRequest | None = None
         """The most recent request that was run against the lock table."""
         self._blpop_task: asyncio.Task[None] | None = None
         self._queued: list[list[bytes]] | None = None
@@ -106,8 +100,8 @@ class CommandDispatcher:
 
     def cancel_request(self) -> None:
         """Cancel the request in progress, because the connection is being aborted."""
-        if self.current_request is not None:
-            self.current_request.abandon()
+        if self._current_request is not None:
+            self._current_request.abandon()
         if self._blpop_task is not None:
             self._blpop_task.cancel()
 
@@ -119,34 +113,6 @@ class CommandDispatcher:
         if self._blpop_task is not None and not self._blpop_task.done():
             self._blpop_task.cancel()
             self._respond(NULL_ARRAY)
-
-    @property
-    def fast_path_caller(self) -> Caller | None:
-        """The caller if this connection's requests may use the fast path, otherwise None."""
-        handshake = self.handshake
-        if (
-            self._queued is not None
-            or self.has_quit
-            or self._requests.has_rates
-            or handshake.identity is None
-        ):
-            return None
-        caller = handshake.caller
-        return caller if caller.can_access_all_keys else None
-
-    def retry_fast_path_request(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
-        """Retry a failed fast-path request on the general path, or respond with its error."""
-        request = RequestReader().parse_single(call.data)
-        assert request is not None  # noqa: S101 - the fast path has already parsed these bytes
-        if type(call.operation) is Acquire:
-            retry: Request = partial(commands.execute_command, arguments=request)
-        else:
-            retry = partial(commands.release_if_owner, name=request[3], text=request[4])
-        self._command = request[0]
-        self.current_request = run = PendingRequest(
-            self._requests, call.caller, retry, self._respond, self._respond_with_error
-        )
-        run.resume_from_fast_path(call, outcome)
 
     def _dispatch(self, request: list[bytes]) -> Response | DeferredResponse:
         name = self._command = request[0].upper()
@@ -165,7 +131,7 @@ class CommandDispatcher:
         self, request: Request, done: ReplyCallback | None = None
     ) -> DeferredResponse:
         caller = self.handshake.caller
-        self.current_request = run = PendingRequest(
+        self._current_request = run = PendingRequest(
             self._requests, caller, request, done or self._respond, self._respond_with_error
         )
         run.begin()

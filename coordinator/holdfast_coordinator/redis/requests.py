@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.server.metrics import Metrics
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.redis.request_batcher import FastPathRequest
 
 ATTEMPTS_MAX: Final = 10
 """Maximum attempts per request when other clients change the same lock concurrently."""
@@ -76,11 +75,11 @@ class RequestContext:
         self.has_rates: Final = bool(rates)
         self.new_session: Final = new_session
         self.scripts: Final = ScriptCache()
-        self.batcher: Final = RequestBatcher(node, metrics, new_session, self.scripts.is_release)
+        self.batcher: Final = RequestBatcher(node)
 
 
 class PendingRequest(Submission):
-    """One Redis request in flight on the general path, including its retries.
+    """One Redis request in flight, including its retries.
 
     After `begin`, either `on_reply` or `on_error` is called once, possibly synchronously. The same object is resubmitted
     for each attempt, after the previous outcome has arrived.
@@ -136,11 +135,6 @@ class PendingRequest(Submission):
         else:
             if is_done:
                 self._on_reply(self._reply)
-
-    def resume_from_fast_path(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
-        """Take over a request whose first attempt failed on the fast path."""
-        self.operation, self._started_at = call.operation, call.started_at
-        self.respond(outcome)
 
     def abandon(self) -> None:
         """Abandon the request, so that a lock granted to it is released again."""

@@ -86,14 +86,6 @@ class ScriptCache:
         """Return whether the script with this SHA-1 is cached."""
         return digest.lower() in self._cache
 
-    def is_release(self, digest: bytes) -> bool:
-        """Return whether the SHA-1 belongs to a cached standard release script."""
-        cached = self._cache.get(digest)
-        if cached is None or not cached.is_release:
-            return False
-        self._cache.move_to_end(digest)
-        return True
-
     def flush(self) -> None:
         """Remove all scripts from the cache."""
         self._cache.clear()

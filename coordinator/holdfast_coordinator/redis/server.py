@@ -74,7 +74,7 @@ class RedisServer:
         await asyncio.gather(self._renewal_task, return_exceptions=True)
 
     def _create_stream(self) -> connections.AcceptedConnection:
-        return RedisStream(self._create_dispatcher, self._context.batcher)
+        return RedisStream(self._create_dispatcher)
 
     def _create_dispatcher(self, stream: RedisStream) -> CommandDispatcher:
         self._streams.add(stream)

@@ -4,7 +4,7 @@ Requests run one at a time. Reading pauses while more than `READ_BYTES` are buff
 request starts while the write buffer is full, so a client that never reads cannot exhaust the node's memory. A failed
 request leaves the connection open; malformed input and timeouts close it.
 
-A connection has no task. Fast-path candidates go to the `RequestBatcher`, which hands back those that it cannot translate.
+A connection has no task.
 """
 
 from __future__ import annotations
@@ -15,16 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from holdfast.protocol.wrong_port import wrong_port_response
 from holdfast_coordinator.http.server.connections import AcceptedConnection
 from holdfast_coordinator.redis import protocol
-from holdfast_coordinator.redis.fast_path import FAST_PATH_BYTES_MAX, FAST_PATH_PREFIXES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node.types import Unknown
     from holdfast_coordinator.redis.connection import CommandDispatcher
-    from holdfast_coordinator.redis.request_batcher import FastPathRequest, RequestBatcher
-    from holdfast_coordinator.redis.view import Caller
 
 READ_BYTES: Final = 16 * 1024
 
@@ -44,11 +39,8 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
     `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.
     """
 
-    def __init__(
-        self, create_dispatcher: Callable[[RedisStream], CommandDispatcher], batcher: RequestBatcher
-    ) -> None:
+    def __init__(self, create_dispatcher: Callable[[RedisStream], CommandDispatcher]) -> None:
         self._create_dispatcher = create_dispatcher
-        self._batcher = batcher
         self._dispatcher = cast("CommandDispatcher", None)
         self._reader = protocol.RequestReader()
         self._is_busy = False
@@ -62,10 +54,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         self._is_read_paused = False
         self._has_eof = False
         """Whether the client has closed its side of the connection."""
-        self._caller: Caller | None = None
-        """The caller while the connection is idle and eligible for the fast path, otherwise None."""
-        self.queued_request: tuple[Caller, bytes] | None = None
-        """The caller and raw bytes of a request queued for the fast path, until the batch is parsed."""
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
         self.disconnected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -74,50 +62,7 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
     # -- requests and responses --------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Queue received bytes for the fast path if they qualify, or else parse them normally."""
-        caller = self._caller
-        if (
-            caller is not None
-            and len(data) <= FAST_PATH_BYTES_MAX
-            and data.startswith(FAST_PATH_PREFIXES)
-        ):
-            self._caller, self.queued_request = None, (caller, data)
-            self._batcher.queue_fast_path(self)
-        else:
-            self._receive(data)
-
-    def on_submitted(self, call: FastPathRequest) -> None:
-        """Mark the connection busy, because its fast-path request is being submitted."""
-        self.queued_request, self._is_busy = None, True
-        self._dispatcher.current_request = call
-
-    def on_success(self, call: FastPathRequest, response: bytes) -> None:
-        """Send the encoded response to a successful fast-path request."""
-        self._is_busy = False
-        if not self.disconnected.done():
-            self.transport.write(response)
-        if self._has_backlog:
-            asyncio.get_running_loop().call_soon(self._process_buffer)
-        else:
-            self._caller = call.caller
-
-    def on_failure(self, call: FastPathRequest, outcome: Outcome | Unknown) -> None:
-        """Hand a failed fast-path request to the dispatcher for a retry or an error reply."""
-        self._dispatcher.retry_fast_path_request(call, outcome)
-
-    def use_general_path(self) -> None:
-        """Handle the queued request, if any, on the general path instead of the fast path."""
-        if self.queued_request is not None:
-            data, self.queued_request = self.queued_request[1], None
-            self._receive(data)
-
-    def _disable_fast_path(self) -> None:
-        """Disable the fast path until the connection is idle again, taking back any queued request."""
-        self._caller = None
-        self.use_general_path()
-
-    def _receive(self, data: bytes) -> None:
-        self._disable_fast_path()
+        """Start a single complete request at once if the connection is idle, or else buffer the bytes."""
         if not (self._is_busy or self._is_write_paused):
             request = self._reader.parse_single(data)
             if request is not None:
@@ -126,8 +71,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
                 self._is_dispatching = False
                 if self._read_timer is not None or self._dispatcher.has_quit:
                     self._process_buffer()
-                elif not self._is_busy:
-                    self._enable_fast_path()
                 return
         self._reader.feed(data)
         self._process_buffer()
@@ -140,12 +83,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
             return
         if self._has_backlog:
             asyncio.get_running_loop().call_soon(self._process_buffer)
-        else:
-            self._enable_fast_path()
-
-    def _enable_fast_path(self) -> None:
-        """Enable the fast path on an idle connection, if its client is eligible."""
-        self._caller = None if self._is_write_paused else self._dispatcher.fast_path_caller
 
     def send(self, response: protocol.Response) -> None:
         """Write a message without completing the current request, such as a subscription message."""
@@ -173,8 +110,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         self._update_backpressure(is_paused=is_waiting or has_more)
         if not has_more:
             self._update_read_timeout(is_waiting=is_waiting)
-            if not is_waiting and self._reader.is_between_requests:
-                self._enable_fast_path()
 
     def _start_next_request(self) -> bool:
         """Start the next buffered request if possible, and return whether one was consumed."""
@@ -230,7 +165,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
 
     def abort(self) -> None:
         """Close the connection immediately and cancel the request in progress."""
-        self.queued_request = None
         self._dispatcher.cancel_request()
         self.transport.abort()
 
@@ -240,12 +174,10 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
         self.transport = cast("Any", transport)
         self._dispatcher = self._create_dispatcher(self)
         self._update_read_timeout(is_waiting=False)
-        self._enable_fast_path()
 
     def eof_received(self) -> bool:
         """Finish the requests already received after a half-close; a TLS connection closes at once."""
         self._has_eof = True
-        self._disable_fast_path()
         self._dispatcher.cancel_blpop()
         self._process_buffer()
         return self.transport.get_extra_info("sslcontext") is None
@@ -253,7 +185,6 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
     def pause_writing(self) -> None:
         """Stop starting requests and arm the write timeout, because the write buffer is full."""
         self._is_write_paused = self._has_backlog = True
-        self._disable_fast_path()
         self._write_timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS_MAX, self.abort)
 
     def resume_writing(self) -> None:

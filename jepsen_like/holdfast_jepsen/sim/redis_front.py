@@ -33,9 +33,6 @@ class _NoMetrics:
     def observe_acquire(self, outcome: str, seconds: float) -> None:
         pass
 
-    def observe_granted(self, seconds: float) -> None:
-        pass
-
 
 def session_of(value: str) -> str:
     """The session of the lock that was taken with this value."""
@@ -75,7 +72,7 @@ async def answer(node: Node, request: bytes) -> bytes:
             requests, nothing, handshake, stream.disconnected, stream.respond, stream.send
         )
 
-    stream, socket = RedisStream(begin, requests.batcher), _Answered()
+    stream, socket = RedisStream(begin), _Answered()
     stream.connection_made(cast("Any", socket))
     stream.data_received(request)
     try:

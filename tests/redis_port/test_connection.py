@@ -1,4 +1,4 @@
-"""Ordinary requests take a short way, together with those of other connections. Nobody can tell by the answers."""
+"""Redis connections from bytes to the lock table: ordering, batching and disconnects."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ class Slow(OneNode):
         super().submit_all(waiting)
 
     def abandon(self, submission: Submission) -> None:
+        submission.abandoned = True
         self.abandoned.append(submission)
 
 
@@ -104,7 +105,7 @@ class Port:
                 stream.send,
             )
 
-        stream, socket = RedisStream(begin, self.requests.batcher), Socket()
+        stream, socket = RedisStream(begin), Socket()
         stream.release_slot = lambda: None
         stream.connection_made(cast("Any", socket))
         return stream, socket
@@ -148,11 +149,11 @@ def a_request(rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_both_ways_answer_the_same(seed: int) -> None:
-    """A request that comes in two pieces never takes the short way. Others change the same locks at the same moment."""
+async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> None:
+    """Others change the same locks at the same moment."""
     rng = random.Random(seed)  # noqa: S311 - a test
-    short, long = Port(), Port()
-    clients = [(short.connect(), long.connect()) for _ in range(3)]
+    whole, split = Port(), Port()
+    clients = [(whole.connect(), split.connect()) for _ in range(3)]
     operations = [
         Acquire(("a",), "s" * 32, 2_000, context="v"),
         Acquire(("b",), "t" * 32, 2_000),
@@ -163,7 +164,7 @@ async def test_both_ways_answer_the_same(seed: int) -> None:
     for _ in range(300):
         (one, answer), (other, expected) = rng.choice(clients)
         request, between = a_request(rng), rng.choices(operations, k=rng.choice([0, 0, 0, 1, 2]))
-        short.node.before, long.node.before = [*between], [*between]
+        whole.node.before, split.node.before = [*between], [*between]
         one.data_received(request)
         other.data_received(request[:1])
         other.data_received(request[1:])
@@ -172,10 +173,10 @@ async def test_both_ways_answer_the_same(seed: int) -> None:
         answers.add(told := answer.answer)
         assert told == expected.answer, request
         assert told
-        assert short.locks == long.locks
+        assert whole.locks == split.locks
         if rng.random() < 0.2:
-            short.node.pass_time(1_500)
-            long.node.pass_time(1_500)
+            whole.node.pass_time(1_500)
+            split.node.pass_time(1_500)
     assert {b"+OK\r\n", b":1\r\n", b":0\r\n", b"+QUEUED\r\n"} <= answers
 
 
@@ -191,14 +192,13 @@ async def test_a_table_that_cannot_be_read_now_is_read_a_moment_later(port: Port
     assert socket.answer == b"+OK\r\n"
 
 
-async def test_a_large_request_waits_for_nobody(gathering: Port) -> None:
-    """However it begins: what waits is short."""
+async def test_an_invalid_key_is_refused_without_waiting_for_a_batch(gathering: Port) -> None:
     stream, socket = gathering.connect()
     stream.data_received(packed("SET", "k" * 600, "v", "NX", "PX", 10_000))
     assert socket.answer.startswith(b"-ERR")
 
 
-async def test_what_comes_behind_an_ordinary_request_is_answered_behind_it(port: Port) -> None:
+async def test_what_comes_behind_a_request_is_answered_behind_it(port: Port) -> None:
     stream, socket = port.connect()
     port.node.is_slow = True
     stream.data_received(SET)
@@ -289,7 +289,7 @@ async def test_an_unknown_outcome_is_told_and_nothing_is_done_again(port: Port) 
     assert socket.answer == b":0\r\n"
 
 
-async def test_who_ends_after_an_ordinary_request_is_answered(gathering: Port) -> None:
+async def test_who_ends_after_a_request_is_answered(gathering: Port) -> None:
     stream, socket = gathering.connect()
     gathering.requests.batcher.returning.count = 1
     stream.data_received(SET)
@@ -318,7 +318,7 @@ async def test_who_has_ended_waits_for_no_lock(port: Port) -> None:
     assert told.answer == b"*2\r\n$13\r\nlock-signal:k\r\n$1\r\n1\r\n"
 
 
-async def test_no_ordinary_request_begins_while_answers_are_not_taken(
+async def test_no_request_begins_while_answers_are_not_taken(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream, socket = port.connect()
