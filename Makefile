@@ -14,7 +14,8 @@ ARGS ?=
 # Processes that tests run in: one more than two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
 # itself, for a debugger and for `-s`.
 WORKERS ?= 3
-QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py
+QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py \
+  --ignore tests/table/test_against_reference.py
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
 # The Python of `make bench-publish`.

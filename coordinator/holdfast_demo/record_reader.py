@@ -129,7 +129,7 @@ class RecordReader:
         pick = itemgetter(*self._columns)
         for number, line in _numbered_lines(self._text):
             if len(line) > LINE_CHARS_MAX:
-                yield number, f"longer than {LINE_CHARS_MAX} bytes"
+                yield number, f"longer than {LINE_CHARS_MAX} characters"
                 continue
             try:
                 found = _decode_json(line)
@@ -220,7 +220,7 @@ class RecordReader:
             for number, line in _numbered_lines(self._text):
                 if number > header.line:
                     if len(line) > LINE_CHARS_MAX:
-                        raise FileFormatError(f"longer than {LINE_CHARS_MAX} bytes", number)
+                        raise FileFormatError(f"longer than {LINE_CHARS_MAX} characters", number)
                     last[0] = line
                     yield line
 

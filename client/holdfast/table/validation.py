@@ -18,8 +18,6 @@ from holdfast.table.refusals import bad_request
 CONTEXT_CHARS_WITHIN_BYTE_LIMIT: Final = wire.CONTEXT_BYTES_MAX // 4
 """The context length in characters that always fits the UTF-8 byte limit, at four bytes per character."""
 
-OWNER_CHARS_WITHIN_BYTE_LIMIT: Final = wire.OWNER_BYTES_MAX // 4
-
 FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """A pattern for control characters and lone surrogates. Printable text has neither and can skip this check."""
 
