@@ -38,7 +38,7 @@ from holdfast.table import Limits
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.config.certificates import CertificateFiles
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.raft import Engine, EngineConfig
@@ -244,7 +244,7 @@ def make_certificates(directory: Path) -> None:
 
 def run_ours(who: str, in_flight: int, seconds: float, directory: Path) -> dict[str, float]:
     """Three processes of ours: `engine`, `engine TLS` or `node`."""
-    ports = ",".join(map(str, free_ports(len(NAMES))))
+    ports = ",".join(map(str, find_free_ports(len(NAMES))))
     command = [sys.executable, __file__, "--ports", ports, "--load", str(in_flight)]
     command += ["--seconds", str(seconds), "--directory", str(directory), "--who", who]
     if who == "engine TLS":
@@ -262,7 +262,7 @@ def run_ours(who: str, in_flight: int, seconds: float, directory: Path) -> dict[
 
 def run_prototype(path: str, in_flight: int, seconds: float, directory: Path) -> dict[str, float]:
     """Three processes of the prototype, which prints a line of its own kind."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(len(NAMES))]
+    addresses = [f"127.0.0.1:{port}" for port in find_free_ports(len(NAMES))]
     environment = {**os.environ, "PROTOTYPE_DIR": str(directory)}
     processes = [
         subprocess.Popen(  # noqa: S603 - programs of ours

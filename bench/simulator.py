@@ -143,11 +143,11 @@ def without_volatility() -> Iterator[None]:
     """Whatever is written is safe at once, and kept once."""
 
     def do(disk: MemoryDisk, effect: Any) -> None:
-        disk._seen.apply_effect(effect)
+        disk._seen.apply_change(effect)
 
     with (
-        mock.patch.object(MemoryDisk, "record_effect", do),
-        mock.patch.object(MemoryDisk, "flush_effects", does_nothing),
+        mock.patch.object(MemoryDisk, "apply_unsynced_change", do),
+        mock.patch.object(MemoryDisk, "persist_or_drop_changes", does_nothing),
     ):
         yield
 

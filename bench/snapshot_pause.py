@@ -36,7 +36,7 @@ from measuring import answer, log_to_stderr, parser, say
 from holdfast.table import Limits
 from holdfast.table.operations import Acquire, Release
 from holdfast.table.outcomes import Granted
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig
@@ -65,8 +65,8 @@ def build(directory: Path, port: int) -> tuple[Node, Engine]:
         members={"n1": ("127.0.0.1", port)},
         data_dir=directory,
         compaction=CompactionConfig(
-            command=compaction.subprocess_command(),
-            parameters=compaction.job_parameters(limits),
+            command=compaction.snapshot_subprocess_command(),
+            parameters=compaction.serialize_limits(limits),
             after_entries=2**40,  # only when it is told to
             after_bytes=2**60,
             keep_entries=10,  # so that the journal is cut, too
@@ -184,14 +184,14 @@ def replayed(directory: Path, engine: Engine, node: Node) -> bytes:
         index=engine.applied_index,
         term=engine.term,
         output="snapshot-compared.tmp",
-        parameters=compaction.job_parameters(LIMITS),
+        parameters=compaction.serialize_limits(LIMITS),
     )
     compact(OsDirectory(directory), job, compaction.LockTableReplayer)
     return (directory / job.output).read_bytes()[HEADER_BYTES:]
 
 
 async def measure(arguments: argparse.Namespace, directory: Path, locks: int) -> dict[str, Any]:
-    port = free_ports(1)[0]
+    port = find_free_ports(1)[0]
     node, engine = build(directory, port)
     await node.start()
     begun = time.perf_counter()

@@ -179,7 +179,7 @@ def peer_frames(level: int) -> dict[str, str]:
     acceptor = frames.encode_hello(
         CLUSTER, "n2", "n1", b"\2" * 32, HandshakeIdentity(b"D" * 16, b"l" * 16)
     )
-    key = frames.compute_proof(SECRET, b"dialer key", dialer, acceptor)
+    key = frames.compute_handshake_hmac(SECRET, b"dialer key", dialer, acceptor)
     forwarded = msgspec.msgpack.encode(
         (1, 3, 17, [encode_operation(each) for each in operations()])
     )
@@ -215,7 +215,9 @@ def peer_frames(level: int) -> dict[str, str]:
     made = {
         "hello of the dialer": dialer,
         "hello of the acceptor": acceptor,
-        "proof of the acceptor": frames.compute_proof(SECRET, b"acceptor", dialer, acceptor),
+        "proof of the acceptor": frames.compute_handshake_hmac(
+            SECRET, b"acceptor", dialer, acceptor
+        ),
         "verdict": frames.pack_frame(key, frames.VERDICT_SEQUENCE, verdict),
         "messages": frames.pack_frame(key, 0, frames.pack_body(frames.KIND_RAFT, packed)),
         "forwarded operations": frames.pack_frame(

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import create_engine, event
 from sqlalchemy.engine import make_url
 
-from holdfast.stores.base import DoneResult, Granted, StoreAcquire
+from holdfast.stores.base import DoneResult, Granted, StoreAcquireRequest
 from holdfast.stores.sql import endings, migration, schema, session_calls, transactions
 from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -44,25 +44,25 @@ def fill_store(url: str) -> None:
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
     with engine.begin() as connection:
-        schema.create(connection)
-        migration.add_records(connection)
+        schema.create_tables_and_token_counter(connection)
+        migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)
         for number in range(1, 6):
             released = _acquire(connection, HOLDER, number, "often")
-            endings.release(connection, HOLDER, released)
+            endings.release_hold(connection, HOLDER, released)
         _acquire(connection, HOLDER, 10, "held")
         _acquire(connection, HOLDER, 11, "held/a", "held/b")
-        refused = StoreAcquire(OTHER, 1, ("held",), 0, -1, None, None)
+        refused = StoreAcquireRequest(OTHER, 1, ("held",), 0, -1, None, None)
         transactions.acquire(connection, refused, True)
-        waits = StoreAcquire(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
+        waits = StoreAcquireRequest(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
         transactions.acquire(connection, waits, True)
         done = _acquire(connection, HOLDER, 12, "done")
-        endings.complete(connection, HOLDER, done, DoneResult('"receipt"', FOR_EVER_MS), None)
+        endings.complete_hold(connection, HOLDER, done, DoneResult('"receipt"', FOR_EVER_MS), None)
         failed = _acquire(
             connection, HOLDER, 13, "doubt", attempt=Attempt("doubt", "digest", False)
         )
-        endings.release(connection, HOLDER, failed, "failed")
+        endings.release_hold(connection, HOLDER, failed, "failed")
     engine.dispose()
 
 
@@ -70,7 +70,7 @@ def _acquire(
     connection: Connection, session: str, number: int, *keys: str, attempt: Attempt | None = None
 ) -> int:
     granted = transactions.acquire(
-        connection, StoreAcquire(session, number, keys, 0, -1, None, None, attempt), True
+        connection, StoreAcquireRequest(session, number, keys, 0, -1, None, None, attempt), True
     )
     if not isinstance(granted, Granted):
         raise SystemExit(f"{keys} was not granted: {granted}")

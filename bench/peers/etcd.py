@@ -10,7 +10,7 @@ from signal import Signals
 from typing import Any
 
 from peers import PACKAGES
-from peers.processes import Processes, free_ports
+from peers.processes import Processes, find_free_ports
 
 
 def program() -> Path | None:
@@ -41,7 +41,7 @@ class Server:
         return None
 
     async def start(self, directory: Path) -> None:
-        ports = free_ports(6)
+        ports = find_free_ports(6)
         self._ports, self._peers = ports[:3], ports[3:]
         self._directory = directory
         for number in range(len(self._ports)):

@@ -13,7 +13,7 @@ from typing import Any
 
 from holdfast_jepsen.servers import programs
 from peers import PACKAGES
-from peers.processes import Processes, free_ports, is_root
+from peers.processes import Processes, find_free_ports, is_root
 
 CONNECTIONS_MAX = 300
 UNPRIVILEGED = "nobody"
@@ -46,7 +46,7 @@ class Server:
         folder = folder_of_programs()
         if folder is None:
             raise RuntimeError("PostgreSQL is missing")
-        (self._port,) = free_ports(1)
+        (self._port,) = find_free_ports(1)
         data = directory / "data"
         data.mkdir()
         who: dict[str, Any] = {"cwd": "/"}

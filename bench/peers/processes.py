@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from holdfast_coordinator.local_cluster import free_ports as free_ports
+from holdfast_coordinator.local_cluster import find_free_ports as find_free_ports
 
 READY_SECONDS_MAX = 60.0
 """Three Java machines that start at once on two cores."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from holdfast_jepsen.servers import programs
 from peers import PACKAGES
-from peers.processes import Processes, free_ports
+from peers.processes import Processes, find_free_ports
 
 CLIENTS_MAX = 9_000
 
@@ -37,7 +37,7 @@ class Server:
         return None
 
     async def start(self, directory: Path) -> None:
-        (self._port,) = free_ports(1)
+        (self._port,) = find_free_ports(1)
         await self._processes.spawn(
             "redis",
             [program() or "redis-server", "--port", self._port, "--bind", "127.0.0.1", "--dir", directory,

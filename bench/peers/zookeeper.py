@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from peers.processes import Processes, free_ports
+from peers.processes import Processes, find_free_ports
 from peers.zookeeper_wire import four_letters
 
 JAR = Path("/usr/share/java/zookeeper.jar")
@@ -43,7 +43,7 @@ class Server:
         return None
 
     async def start(self, directory: Path) -> None:
-        ports = free_ports(9)
+        ports = find_free_ports(9)
         self._ports, quorum, election = ports[:3], ports[3:6], ports[6:]
         members = "".join(
             f"server.{number}=127.0.0.1:{a}:{b}\n"

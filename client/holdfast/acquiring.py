@@ -20,7 +20,7 @@ from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcom
 from holdfast.keys import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.granted import Granted
-from holdfast.runtime.contexts import ContextNames
+from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Acquirer:
         self._clock = requester.clock
         self._sessions = sessions
         self._holds = holds
-        self._contexts = ContextNames()
+        self._contexts = TaskAndThreadNames()
         self._make_grant = make_grant
 
     def _check_open(self) -> None:
@@ -84,7 +84,7 @@ class Acquirer:
             if options.reentrant and (held := holds.try_reenter(keys, options, holder)) is not None:
                 held._is_unclean_on_error |= options.unclean_on_error
                 return held
-            holds.refuse_reentry(keys, options, holder, self._settings.owner)
+            holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
         context = self._contexts.get_name(holder, options.context, is_holding)
         now = started_at = wait_until = self._clock.now()
         own_ttl = None
@@ -94,13 +94,13 @@ class Acquirer:
         replaced = 0
         while True:
             try:
-                session = self._sessions.ready_shared_session(now) if own_ttl is None else None
+                session = self._sessions.shared_session_if_usable(now) if own_ttl is None else None
                 if session is None:
                     self._check_open()
                     session = await self._sessions.session(own_ttl)
             except Unreachable as error:
                 if not replaced:
-                    if await self._wait_for_startup(error, options, started_at):
+                    if await self._back_off_if_cluster_starting(error, options, started_at):
                         continue
                     raise
                 # The previous session may have been granted the lock before it ended.
@@ -142,7 +142,7 @@ class Acquirer:
                 await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
                 now = self._clock.now()
 
-    async def _wait_for_startup(
+    async def _back_off_if_cluster_starting(
         self, error: Unreachable, options: LockOptions, started_at: float
     ) -> bool:
         """Sleep and return True if a waiting acquire should retry because the cluster may still be starting."""
@@ -161,7 +161,7 @@ class Acquirer:
         lease.extend_deadline(granted.sent_at, granted.remaining)
         now = self._clock.now()
         if now >= lease.deadline or (not session.is_open and session.ended.done()):
-            session.release_unused(granted.token)
+            session.release_late_grant(granted.token)
             return None
         bound = None
         make = self._make_grant

@@ -49,13 +49,13 @@ from holdfast.options import (
     lock_options,
 )
 from holdfast.runtime import forks
-from holdfast.runtime.contexts import ThreadHolder
-from holdfast.runtime.event_loop import ClientLoop
+from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.holds import HoldRegistry, report_nothing_released
 from holdfast.sessions.pool import SessionPool
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
-from holdfast.stores.address import open_store
+from holdfast.stores.address import create_store_transport
 
 if TYPE_CHECKING:
     import ssl
@@ -153,9 +153,11 @@ class AsyncClient(ClusterCalls):
         self._clock = self._ports.clock
         self._is_closed = False
         self._make_grant = make_grant
-        self._taskless_holder = ThreadHolder()  # the holder for calls from outside of any task
+        self._taskless_holder = (
+            ThreadHolderIdentity()
+        )  # the holder for calls from outside of any task
         self._init_process_state(self._ports.transport or _transport(settings, self._ports))
-        forks.on_fork(self)
+        forks.register_for_fork_reset(self)
 
     def _init_process_state(self, transport: Transport) -> None:
         """Create the per-process state: endpoints, sessions and the hold registry."""
@@ -167,7 +169,7 @@ class AsyncClient(ClusterCalls):
         self._holds = HoldRegistry()
         self._sessions = SessionPool(self._requester, self._holds, settings, ports)
         make_transport = None if ports.transport else partial(_transport, settings, ports)
-        self._loop = ClientLoop(self._requester, self._sessions, self._holds, make_transport)
+        self._loop = EventLoopBinding(self._requester, self._sessions, self._holds, make_transport)
         self._acquirer = Acquirer(
             settings, self._requester, self._sessions, self._holds, self._make_grant
         )
@@ -431,7 +433,7 @@ class AsyncClient(ClusterCalls):
         if failed and not isinstance(found, str):
             found.mark_failed()
         if isinstance(found, str) or not self._loop.is_on_own_loop():
-            return self._release_found(key, found)
+            return self._release_grant_or_log_reason(key, found)
         return self._release(found)  # the usual case, without a further coroutine
 
     def grant_of(self, key: str) -> AsyncGrant | None:
@@ -534,11 +536,11 @@ class AsyncClient(ClusterCalls):
         record.token = grant.token
         return True
 
-    async def _release_manual(self, key: str, holder: object) -> bool:
+    async def _release_manual_grant_by_key(self, key: str, holder: object) -> bool:
         grant = self._holds.find_manual_grant(key, holder)
         return grant is not None and await self._release_unused(grant)
 
-    async def _release_found(self, key: str | Grant, found: Grant | str) -> bool:
+    async def _release_grant_or_log_reason(self, key: str | Grant, found: Grant | str) -> bool:
         if isinstance(found, str):
             report_nothing_released(key, found)
             return False
@@ -561,7 +563,7 @@ class AsyncClient(ClusterCalls):
 
 def _transport(settings: Settings, ports: Ports) -> Transport:
     if settings.store is not None:
-        return open_store(settings.store, ports.clock, ports.draw)
+        return create_store_transport(settings.store, ports.clock, ports.draw)
     plain = HttpTransport(
         clock=ports.clock, encoding=settings.encoding, token=settings.token, tls=settings.tls
     )

@@ -126,7 +126,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(key)
-        return parse_lock_info(await self._read(bodies.ReadBody(key)))
+        return parse_lock_info(await self._read(bodies.ReadLocksBody(key)))
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -146,7 +146,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(prefix)
-        return parse_lock_page(await self._read(bodies.ReadBody(None, prefix, limit, after)))
+        return parse_lock_page(await self._read(bodies.ReadLocksBody(None, prefix, limit, after)))
 
     async def explain(self, key: str) -> Explanation:
         """Explain what blocks a key.
@@ -190,7 +190,9 @@ class ClusterCalls:
             Unsuitable: The store is Redis.
         """
         check_key(prefix)
-        return parse_closed_page(await self._read(bodies.ClosedReadBody(prefix, by, limit, after)))
+        return parse_closed_page(
+            await self._read(bodies.ListClosedKeysBody(prefix, by, limit, after))
+        )
 
     # -- history and events
 
@@ -217,7 +219,7 @@ class ClusterCalls:
             raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
         check_key(prefix)
         self._check_open()
-        return Watch(self._event_source(), prefix, after=after, restart=restart)
+        return Watch(self._create_event_source(), prefix, after=after, restart=restart)
 
     async def history_page(
         self,
@@ -295,7 +297,7 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         self._check_open()
-        return download_event_log(self._event_source(), after)
+        return download_event_log(self._create_event_source(), after)
 
     # -- for operators
 
@@ -325,7 +327,7 @@ class ClusterCalls:
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force_tokens([token], request, Forced((), 0))
+            return await self._force_release_tokens([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused(
@@ -333,18 +335,20 @@ class ClusterCalls:
             )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force_tokens(tokens[:1], request, Forced((), 0))
+            return await self._force_release_tokens(tokens[:1], request, Forced((), 0))
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
         while tokens:
-            ended = await self._force_tokens(tokens, request, ended)
+            ended = await self._force_release_tokens(tokens, request, ended)
             newest = newest or ended.floor
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
 
-    async def _force_tokens(self, tokens: list[int], request: Request, before: Forced) -> Forced:
+    async def _force_release_tokens(
+        self, tokens: list[int], request: Request, before: Forced
+    ) -> Forced:
         """Force-release each token with its own request, and merge the results into `before`."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None
@@ -399,7 +403,7 @@ class ClusterCalls:
         if result is not None:
             check_text("a result", result)
         retain_ms = None if retain is None else check_retain(retain)
-        request = bodies.ResolveBody(key, token, reason, operator, result, retain_ms)
+        request = bodies.ResolveClosedKeyBody(key, token, reason, operator, result, retain_ms)
         return bool((await self._request_or_raise(request))["resolved"])
 
     # -- requests
@@ -418,7 +422,7 @@ class ClusterCalls:
             raise error_from_response(response)
         return response.body
 
-    def _event_source(self) -> EventSource:
+    def _create_event_source(self) -> EventSource:
         endpoints = Endpoints(self._settings.endpoints, self._ports.draw)
         clock, draw = self._ports.clock, self._ports.draw
         return EventSource(

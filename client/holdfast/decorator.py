@@ -155,14 +155,15 @@ class KeyTemplates:
         templates: str | Sequence[str],
         to_text: Callable[[Any], str] = str,
     ) -> None:
-        self._to_text = to_text
+        self._lua_tostring = to_text
         self._name = function_name(function)
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters
         is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
         self._simple_names = parameters.keys() if is_simple else None
         self._templates = [
-            self._parse(each) for each in ([templates] if isinstance(templates, str) else templates)
+            self._parse_template(each)
+            for each in ([templates] if isinstance(templates, str) else templates)
         ]
         if not self._templates:
             raise ValueError("no template was given; pass at least one key template")
@@ -188,11 +189,11 @@ class KeyTemplates:
         for template in self._templates:
             key = ""
             for text, path in template:
-                key += text if path is None else text + self._render(path, arguments)
+                key += text if path is None else text + self._render_placeholder(path, arguments)
             keys.append(key)
         return keys
 
-    def _parse(self, template: str) -> list[tuple[str, str | None]]:
+    def _parse_template(self, template: str) -> list[tuple[str, str | None]]:
         """Split a template into pairs of literal text and the placeholder that follows it."""
         pieces: list[tuple[str, str | None]] = []
         for text, path, spec, conversion in string.Formatter().parse(template):
@@ -207,11 +208,11 @@ class KeyTemplates:
                 raise ValueError(
                     f"{template!r}: {{{path}}} must be an argument's name, optionally followed by dotted attributes"
                 )
-            self._check_name(template, path.partition(".")[0])
+            self._check_placeholder_name(template, path.partition(".")[0])
             pieces.append((text, path))
         return pieces
 
-    def _check_name(self, template: str, name: str) -> None:
+    def _check_placeholder_name(self, template: str, name: str) -> None:
         parameter = self._signature.parameters.get(name)
         if parameter is None:
             known = ", ".join(self._signature.parameters) or "none"
@@ -221,7 +222,7 @@ class KeyTemplates:
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             raise ValueError(f"{template!r}: {name!r} of {self._name} is a collection of arguments")
 
-    def _render(self, path: str, arguments: dict[str, Any]) -> str:
+    def _render_placeholder(self, path: str, arguments: dict[str, Any]) -> str:
         name, _, attributes = path.partition(".")
         value = operator.attrgetter(attributes)(arguments[name]) if attributes else arguments[name]
         if type(value) is str and value and invalid_key_reason(value) is None:
@@ -237,7 +238,7 @@ class KeyTemplates:
             raise ValueError(
                 f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
             )
-        text = self._to_text(value)
+        text = self._lua_tostring(value)
         if not text:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:

@@ -337,7 +337,7 @@ class Grant:
             return LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
         return None if self._bound is None else exceeded_time_limit(self._bound, now)
 
-    def _lost_error(self) -> LockLost | None:
+    def _build_error_if_lost(self) -> LockLost | None:
         loss = self._loss()
         if loss is None:
             return None
@@ -351,18 +351,18 @@ class Grant:
         )
 
     def _raise_if_lost(self) -> None:
-        error = self._lost_error()
+        error = self._build_error_if_lost()
         if error is not None:
             raise error
 
-    def _released(self) -> bool:
+    def _mark_released(self) -> bool:
         """Mark a held grant as released; return False if it had already ended."""
         if self._state != "held":
             return False
         self._state = "released"
         return True
 
-    def _lose(self, code: LossCode, reason: str) -> bool:
+    def _mark_lost(self, code: LossCode, reason: str) -> bool:
         """Mark a held grant as lost; return False if it had already ended."""
         if self._state != "held":
             return False

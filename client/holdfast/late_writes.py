@@ -64,14 +64,16 @@ class LateWriteReporter:
     async def _send_to_all(self, stale: Stale) -> None:
         name = f"{stale.fence} {stale.key}"
         self._in_flight.add(name)
-        request = bodies.LateWriteBody(stale.key, stale.fence, stale.highest)
+        request = bodies.StaleWriteReportBody(stale.key, stale.fence, stale.highest)
         try:
             endpoints = self._requester.endpoints.all
-            await asyncio.gather(*(self._send(endpoint, request) for endpoint in endpoints))
+            await asyncio.gather(
+                *(self._send_report_to_node(endpoint, request) for endpoint in endpoints)
+            )
         finally:
             self._in_flight.discard(name)
 
-    async def _send(self, endpoint: str, request: Request) -> None:
+    async def _send_report_to_node(self, endpoint: str, request: Request) -> None:
         try:
             response = await self._requester.transport.attempt(
                 endpoint, request, seconds=REPORT_TIMEOUT_SECONDS

@@ -95,7 +95,7 @@ class Lock(Generic[G]):
             self._task = None
             raise
         self._cancelling_before = task.cancelling()
-        grant._cancel_bodies.append(self._cancel)
+        grant._cancel_bodies.append(self._cancel_task_on_lock_loss)
         return grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     async def __aexit__(
@@ -111,10 +111,10 @@ class Lock(Generic[G]):
         if exc is not None:
             grant._record_block_error(exc)
         if grant._entries > 1:
-            grant._cancel_bodies.remove(self._cancel)
+            grant._cancel_bodies.remove(self._cancel_task_on_lock_loss)
         else:
             grant._cancel_bodies.clear()  # a grant that is kept keeps no client
-        lost = None if grant._loss() is None else grant._lost_error()
+        lost = None if grant._loss() is None else grant._build_error_if_lost()
         is_ours_alone = False
         if self._has_cancelled:
             self._has_cancelled = False
@@ -139,7 +139,7 @@ class Lock(Generic[G]):
         state = "idle" if self._grant is None else repr(self._grant)
         return f"<Lock keys={len(self._keys)} {state}>"
 
-    def _cancel(self) -> None:
+    def _cancel_task_on_lock_loss(self) -> None:
         if self._is_block and self._task is not None and not self._has_cancelled:
             self._has_cancelled = True
             self._task.cancel("the lock was lost")

@@ -27,10 +27,10 @@ from holdfast.errors import (
 )
 from holdfast.lock import Lock
 from holdfast.options import AttemptOptions, lock_options
-from holdfast.serialization.annotations import local_classes, return_type
-from holdfast.serialization.digest import PayloadDigest
+from holdfast.serialization.annotations import classes_in_defining_scopes, return_type
+from holdfast.serialization.digest import ArgumentHasher
 from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
-from holdfast.stores.capabilities import Calls
+from holdfast.stores.capabilities import SupportedOperations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -94,7 +94,7 @@ def check_usage(settings: Settings, key: object) -> None:
             'once takes one key template, as in @hf.once("payments/{payment}"); pass further keys as lock='
         )
     store = settings.store
-    if store is not None and store.capabilities.calls is Calls.LOCKS:
+    if store is not None and store.capabilities.calls is SupportedOperations.LOCKS:
         raise Unsuitable(
             f"once is not supported by the {store.capabilities.store} store, which cannot keep attempts and results; "
             "use a cluster, PostgreSQL or SQLite"
@@ -116,22 +116,22 @@ class OnceFunction:
         further = options.pop("lock", None) or ()
         self._function = function
         self._name = function_name(function)
-        self._keys = KeyTemplates(function, key, _canonical_text)
+        self._keys = KeyTemplates(function, key, _canonical_key_text)
         # Rendered as by `locked`, so that both decorators exclude each other.
         self._lock_keys = KeyTemplates(function, further) if further else None
-        self._digest = PayloadDigest(function, options.pop("payload", None))
+        self._digest = ArgumentHasher(function, options.pop("payload", None))
         self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
-        self._no_effect = _exception_classes(options.pop("no_effect", ()))
+        self._no_effect_exception_types = _parse_no_effect_exceptions(options.pop("no_effect", ()))
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         self._lock_keywords = options
-        self._async_options = self._options_for(lock_options(options))
-        self._scope = local_classes(function)
+        self._async_options = self._make_attempt_options_factory(lock_options(options))
+        self._scope = classes_in_defining_scopes(function)
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(
                 f"{self._name} is a generator, so its body would run outside the lock; return a list instead"
             )
         if self._recover is not None:
-            _check_recover(function, self._recover)
+            _validate_recover_callback(function, self._recover)
 
     def call(self, client: BlockingLocks, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Make one call of a blocking function."""
@@ -140,19 +140,21 @@ class OnceFunction:
         try:
             with (
                 _trace_call(keys) as span,
-                client._lock_with(keys, self._blocking_options(digest)) as grant,
+                client._lock_with(keys, self._blocking_options_factory(digest)) as grant,
             ):
                 before = running_grant.set(grant)
                 try:
                     result = NOT_DONE
                     if grant._recovering is not None:
-                        result = self._checked_recovery(grant, self._call_recover(args, kwargs))
+                        result = self._validate_recovered_result(
+                            grant, self._call_recover(args, kwargs)
+                        )
                     if span is not None:
-                        _set_outcome(span, result)
+                        _set_span_outcome(span, result)
                     if result is NOT_DONE:
                         try:
                             result = self._function(*args, **kwargs)
-                        except self._no_effect:
+                        except self._no_effect_exception_types:
                             grant._outcome = "no_effect"
                             raise
                 finally:
@@ -164,7 +166,7 @@ class OnceFunction:
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body
                 raise
-            return self._stored_result(codec, keys[0], refusal)
+            return self._stored_result_or_raise(codec, keys[0], refusal)
 
     async def call_async(
         self, client: Acquirer, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -182,13 +184,13 @@ class OnceFunction:
                         if grant._recovering is not None:
                             found = self._call_recover(args, kwargs)
                             found = await found if inspect.isawaitable(found) else found
-                            result = self._checked_recovery(grant, found)
+                            result = self._validate_recovered_result(grant, found)
                         if span is not None:
-                            _set_outcome(span, result)
+                            _set_span_outcome(span, result)
                         if result is NOT_DONE:
                             try:
                                 result = await self._function(*args, **kwargs)
-                            except self._no_effect:
+                            except self._no_effect_exception_types:
                                 grant._outcome = "no_effect"
                                 raise
                     finally:
@@ -198,7 +200,7 @@ class OnceFunction:
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body
                 raise
-            return self._stored_result(codec, keys[0], refusal)
+            return self._stored_result_or_raise(codec, keys[0], refusal)
 
     def _prepare(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -225,12 +227,16 @@ class OnceFunction:
             ) from error
 
     @functools.cached_property
-    def _blocking_options(self) -> Callable[[str], AttemptOptions]:
+    def _blocking_options_factory(self) -> Callable[[str], AttemptOptions]:
         from holdfast.blocking.callbacks import ThreadedCallback  # that package imports this module
 
-        return self._options_for(lock_options(self._lock_keywords, run=ThreadedCallback))
+        return self._make_attempt_options_factory(
+            lock_options(self._lock_keywords, run=ThreadedCallback)
+        )
 
-    def _options_for(self, options: LockOptions) -> Callable[[str], AttemptOptions]:
+    def _make_attempt_options_factory(
+        self, options: LockOptions
+    ) -> Callable[[str], AttemptOptions]:
         """Return a function that adds the digest of a call to `options`."""
         values = [getattr(options, each.name) for each in fields(options)]
         values.append(self._recover is not None)
@@ -244,13 +250,13 @@ class OnceFunction:
             )
         bound = inspect.signature(self._function).bind(*args, **kwargs)
         bound.apply_defaults()
-        args, kwargs = _recover_arguments(self._recover, bound)
+        args, kwargs = _build_recover_call_arguments(self._recover, bound)
         return self._recover(*args, **kwargs)
 
-    def _checked_recovery(self, grant: Grant, found: Any) -> Any:
+    def _validate_recovered_result(self, grant: Grant, found: Any) -> Any:
         # A slow `recover` may have outlived the lease, and another worker may have run the body since.
         grant._raise_if_lost()
-        if not found and self._codec.encode_plain(found) is None:
+        if not found and self._codec.encode_json_if_lossless(found) is None:
             raise TypeError(
                 f"recover returned {found!r}, which {self._name} cannot return, so {grant.key!r} stays in doubt; "
                 "return holdfast.NOT_DONE if the work did not happen"
@@ -266,7 +272,7 @@ class OnceFunction:
                 "return a small value of plain data or of an annotated dataclass"
             ) from error
 
-    def _stored_result(
+    def _stored_result_or_raise(
         self, codec: ResultCodec, key: str, refusal: AlreadyDone | BadRequest
     ) -> Any:
         """Return the result that a refused acquire carries for `key`, or raise the refusal."""
@@ -294,11 +300,11 @@ def _trace_call(keys: tuple[str, ...]) -> AbstractContextManager[Any]:
     return _UNTRACED if recorder is None else recorder.record("holdfast.once", keys)
 
 
-def _set_outcome(span: Any, recovered: object) -> None:
+def _set_span_outcome(span: Any, recovered: object) -> None:
     span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
 
 
-def _canonical_text(value: object) -> str:
+def _canonical_key_text(value: object) -> str:
     """Render a value for a key, so that arguments with the same digest also give the same key."""
     if isinstance(value, enum.Enum):
         value = value.value
@@ -307,7 +313,7 @@ def _canonical_text(value: object) -> str:
     return str(value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo else value)
 
 
-def _exception_classes(given: Any) -> tuple[type[BaseException], ...]:
+def _parse_no_effect_exceptions(given: Any) -> tuple[type[BaseException], ...]:
     classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, Exception)):
@@ -315,7 +321,7 @@ def _exception_classes(given: Any) -> tuple[type[BaseException], ...]:
     return classes
 
 
-def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) -> None:
+def _validate_recover_callback(function: Callable[..., Any], recover: Callable[..., Any]) -> None:
     """Reject an unusable `recover` at decoration, instead of after the first crash."""
     name = function_name(function)
     if not callable(recover):
@@ -326,7 +332,7 @@ def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) ->
     bound = signature.bind_partial()
     bound.apply_defaults()
     bound.arguments = {each: bound.arguments.get(each) for each in signature.parameters}
-    args, kwargs = _recover_arguments(recover, bound)
+    args, kwargs = _build_recover_call_arguments(recover, bound)
     for own, other, _ in zip(
         signature.parameters, inspect.signature(recover).parameters, args, strict=False
     ):
@@ -342,7 +348,7 @@ def _check_recover(function: Callable[..., Any], recover: Callable[..., Any]) ->
         ) from None
 
 
-def _recover_arguments(
+def _build_recover_call_arguments(
     recover: Callable[..., Any], bound: inspect.BoundArguments
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Pass arguments by name where `recover` allows it, so that the order of its parameters cannot swap two of them."""

@@ -23,7 +23,7 @@ from holdfast.grant import NO_HOOKS, Hooks
 from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_context_label
-from holdfast.runtime.values import value
+from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,7 +63,7 @@ class LockKeywords(HoldKeywords, total=False):
     limit: int | None
 
 
-@value
+@hashable_dataclass
 class LockOptions:
     """The validated options of one lock. An invalid value raises `ValueError`.
 
@@ -107,7 +107,7 @@ class LockOptions:
         check_time_limit("progress_within", self.progress_within)
         check_context_label(self.context)
         _check_mode(self.mode, self.limit)
-        _check_unclean(self.on_unclean, self.delay)
+        _check_on_unclean_option(self.on_unclean, self.delay)
 
     def body(self) -> dict[str, Any]:
         """Return a new dictionary of the acquire request's fields that these options set to non-default values."""
@@ -149,7 +149,7 @@ class LockOptions:
         return client_ttl if self.is_bounded else None
 
 
-@value
+@hashable_dataclass
 class AttemptOptions(LockOptions):
     """The options of one call of a `once` function."""
 
@@ -162,7 +162,7 @@ class AttemptOptions(LockOptions):
     def body(self) -> dict[str, Any]:
         """Return the acquire request's fields, including the attempt's digest and recovery flag."""
         body = LockOptions.body(self)
-        body["attempt"] = bodies.AttemptBody(self.digest, self.recover)
+        body["attempt"] = bodies.OnceAttemptBody(self.digest, self.recover)
         return body
 
 
@@ -276,7 +276,7 @@ def _check_mode(mode: Mode, limit: int | None) -> None:
         raise ValueError(f"limit must be between 1 and {wire.LIMIT_MAX}, not {limit!r}")
 
 
-def _check_unclean(on_unclean: OnUnclean, delay: float | None) -> None:
+def _check_on_unclean_option(on_unclean: OnUnclean, delay: float | None) -> None:
     if on_unclean not in ("grant", "delay", "refuse"):
         raise ValueError(f"on_unclean must be 'grant', 'delay' or 'refuse', not {on_unclean!r}")
     if (delay is not None) != (on_unclean == "delay"):

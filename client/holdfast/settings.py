@@ -20,7 +20,7 @@ from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.stores import capabilities
-from holdfast.stores.address import parse_store
+from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import StoreAddress
 
 if TYPE_CHECKING:
@@ -116,12 +116,14 @@ def settings_of(
     given: object = endpoints
     if given is None:
         raise TypeError("endpoints must be an address, not None: is the variable set?")
-    store = parse_store(endpoints)
+    store = parse_store_address(endpoints)
     if store is not None and (token is not None or tls is not None):
         raise ValueError(
             "token and tls apply only to a cluster; put a store's credentials in its address"
         )
-    capabilities.check(capabilities.CLUSTER if store is None else store.capabilities, require)
+    capabilities.check_requirements(
+        capabilities.CLUSTER if store is None else store.capabilities, require
+    )
     return Settings(
         endpoints=parse_endpoints(endpoints) if store is None else (store.shown,),
         ttl=ttl,

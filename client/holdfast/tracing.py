@@ -96,10 +96,10 @@ class SpanRecorder:
         if grant._on_end is None:  # a re-entered lock continues its span
             hold = self._start_span("holdfast.hold", keys)
             hold.set_attributes(attributes)
-            grant._on_end = lambda ended: self._end_hold(hold, ended)
+            grant._on_end = lambda ended: self._end_hold_span(hold, ended)
         return grant
 
-    def _end_hold(self, span: Span, grant: Grant) -> None:
+    def _end_hold_span(self, span: Span, grant: Grant) -> None:
         outcome = "failed" if grant._outcome in ("failed", "unclean") else "released"
         if (code := grant.lost_code) is not None:
             outcome = "lost"

@@ -155,7 +155,7 @@ class _ExportReader:
         self.block: int | None = None
 
     def next(self) -> dict[str, Any]:
-        line = self._next_line()
+        line = self._next_nonblank_line()
         if line is None:
             raise self.tampered_error(
                 "the file was cut off" if self._number > 1 else "the file is empty"
@@ -177,10 +177,10 @@ class _ExportReader:
         return found
 
     def expect_end(self) -> None:
-        if self._next_line() is not None:
+        if self._next_nonblank_line() is not None:
             raise self.tampered_error("the file has extra data after the end line")
 
-    def _next_line(self) -> str | bytes | None:
+    def _next_nonblank_line(self) -> str | bytes | None:
         """Return the next non-blank line, or None at the end of the file."""
         for read in self._lines:
             self._number += 1

@@ -169,7 +169,7 @@ class Watch:
         try:
             records = await feed.read(IDLE_TIMEOUT_SECONDS)
         except errors.NoLongerKept as error:
-            self._handle_gap(error.detail, error.first_revision)
+            self._restart_or_raise_on_lost_events(error.detail, error.first_revision)
         except (NoResponse, errors.Refused):
             self._fail_over()
         else:
@@ -203,10 +203,12 @@ class Watch:
         except (NotSent, NoResponse) as failed:
             return self._source.failed(failed)
         except errors.NoLongerKept as error:
-            self._handle_gap(error.detail, error.first_revision)
+            self._restart_or_raise_on_lost_events(error.detail, error.first_revision)
         except errors.Refused as error:
             if self._has_begun and isinstance(error, errors.BadRequest):  # restored from a backup
-                self._handle_gap("the cluster's revisions restarted, as after a restore", 0)
+                self._restart_or_raise_on_lost_events(
+                    "the cluster's revisions restarted, as after a restore", 0
+                )
             elif error.status >= 429:
                 return error
             else:
@@ -230,7 +232,7 @@ class Watch:
         self._source.endpoints.failed(self._source.endpoints.current)
         self._failures += 1
 
-    def _handle_gap(self, detail: str, first_revision: int) -> None:
+    def _restart_or_raise_on_lost_events(self, detail: str, first_revision: int) -> None:
         self._close_feed()
         if not self._restart:
             raise errors.NoLongerKept(

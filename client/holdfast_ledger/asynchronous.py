@@ -54,7 +54,7 @@ class AsyncLedger:
         self._open_mutex = threading.Lock()
 
     async def __aenter__(self) -> Self:
-        await asyncio.to_thread(self._ledger)
+        await asyncio.to_thread(self._get_or_open_ledger)
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
@@ -68,7 +68,7 @@ class AsyncLedger:
         self, key: str | Sequence[str] | FencedGrant, fence: int | None = None
     ) -> None:
         """Refuse all further writes of earlier holders, as `Ledger.raise_floor` does."""
-        await asyncio.to_thread(lambda: self._ledger().raise_floor(key, fence))
+        await asyncio.to_thread(lambda: self._get_or_open_ledger().raise_floor(key, fence))
 
     async def capture(
         self,
@@ -83,7 +83,7 @@ class AsyncLedger:
     ) -> Payment:
         """Book the capture of a payment, as `Ledger.capture` does."""
         return await asyncio.to_thread(
-            lambda: self._ledger().capture(
+            lambda: self._get_or_open_ledger().capture(
                 key,
                 payment=payment,
                 customer=customer,
@@ -108,7 +108,7 @@ class AsyncLedger:
     ) -> Payment:
         """Book a full or partial refund, as `Ledger.refund` does."""
         return await asyncio.to_thread(
-            lambda: self._ledger().refund(
+            lambda: self._get_or_open_ledger().refund(
                 key,
                 payment=payment,
                 customer=customer,
@@ -125,36 +125,36 @@ class AsyncLedger:
     ) -> Payment | None:
         """Look up one capture or refund, as `Ledger.payment` does."""
         return await asyncio.to_thread(
-            lambda: self._ledger().payment(payment, action, refund_id=refund_id)
+            lambda: self._get_or_open_ledger().payment(payment, action, refund_id=refund_id)
         )
 
     async def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
         """List the refunds of a payment, as `Ledger.refunds` does."""
-        return await asyncio.to_thread(lambda: self._ledger().refunds(payment))
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().refunds(payment))
 
     async def refundable(self, payment: str | UUID) -> int:
         """Return how much of a payment is left to refund, as `Ledger.refundable` does."""
-        return await asyncio.to_thread(lambda: self._ledger().refundable(payment))
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().refundable(payment))
 
     async def orders(self) -> frozenset[tuple[str, str]]:
         """Return every booked `(payment, action)` pair, as `Ledger.orders` does."""
-        return await asyncio.to_thread(lambda: self._ledger().orders())
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().orders())
 
     async def floor(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, as `Ledger.floor` does."""
-        return await asyncio.to_thread(lambda: self._ledger().floor(key))
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().floor(key))
 
     async def balances(self) -> dict[tuple[str, str], int]:
         """Return the balance of every account, as `Ledger.balances` does."""
-        return await asyncio.to_thread(lambda: self._ledger().balances())
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().balances())
 
     async def check_balanced(self) -> Books:
         """Verify that the ledger balances and return its totals, as `Ledger.check_balanced` does."""
-        return await asyncio.to_thread(lambda: self._ledger().check_balanced())
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().check_balanced())
 
     # -- in a thread
 
-    def _ledger(self) -> Ledger:
+    def _get_or_open_ledger(self) -> Ledger:
         with self._open_mutex:
             if self._opened is None:
                 self._opened = self._open()

@@ -18,7 +18,7 @@ REPORTED_PAYMENTS_MAX: Final = 5
 
 def check_books(connection: Connection) -> Books:
     """Return the totals of the books, or raise `Unbalanced`."""
-    _check_entries(connection)
+    _check_entry_pairs_balance(connection)
     _check_refund_totals(connection)
     by_action = select(payments.c.action, func.count()).group_by(payments.c.action)
     turnover = select(payments.c.currency, func.sum(payments.c.amount)).group_by(
@@ -35,7 +35,7 @@ def check_books(connection: Connection) -> Books:
     return Books(captures, refunds, number, totals)
 
 
-def _check_entries(connection: Connection) -> None:
+def _check_entry_pairs_balance(connection: Connection) -> None:
     identity = tuple(payments.primary_key)
     joined = and_(*(entries.c[column.name] == column for column in identity))
     sound = and_(

@@ -33,7 +33,7 @@ def book(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
         if find(connection, row.payment, REFUND, row.refund_id) is None:
             _check_refund(connection, row)
     if _insert_booking(connection, row):
-        _post_entries(connection, row)
+        _insert_debit_and_credit(connection, row)
         return row
     earlier = find(connection, row.payment, row.action, row.refund_id)
     assert earlier is not None, "a payment conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
@@ -114,7 +114,7 @@ def _check_refund(connection: Connection, row: Payment) -> None:
         )
 
 
-def _post_entries(connection: Connection, row: Payment) -> None:
+def _insert_debit_and_credit(connection: Connection, row: Payment) -> None:
     """Insert the debit and credit entries of a booking, creating accounts in sorted order to avoid deadlocks."""
     sign = 1 if row.action == CAPTURE else -1
     sides = {CUSTOMERS + row.customer: -sign * row.amount, REVENUE: sign * row.amount}

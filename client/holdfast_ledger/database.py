@@ -70,7 +70,11 @@ class Database:
         """
         if isinstance(target, str) and "://" not in target and target != ":memory:":
             target = Path(target)
-        url = _file_url(target) if isinstance(target, Path) else make_url(normalize_sql_url(target))
+        url = (
+            _sqlite_url_for_path(target)
+            if isinstance(target, Path)
+            else make_url(normalize_sql_url(target))
+        )
         self.dialect: Final[str] = url.get_backend_name()
         if self.dialect not in DIALECTS:
             raise NotImplementedError(
@@ -120,19 +124,19 @@ class Database:
             except BaseException:
                 transaction.rollback()
                 raise
-            _commit(transaction)
+            _commit_or_raise_unknown(transaction)
             return result
 
 
-def _file_url(path: Path) -> URL:
+def _sqlite_url_for_path(path: Path) -> URL:
     return URL.create("sqlite", database=str(path.absolute()))
 
 
-def _commit(transaction: RootTransaction) -> None:
+def _commit_or_raise_unknown(transaction: RootTransaction) -> None:
     try:
         transaction.commit()
     except DBAPIError as error:
-        if engines.is_refused_commit(error):
+        if engines.is_commit_rolled_back(error):
             raise
         raise CommitUnknown(
             "the response to the commit was lost; retry with the same arguments"
@@ -145,7 +149,7 @@ def _is_transient(error: DBAPIError) -> bool:
 
 
 def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
-    arguments = engines.postgres_arguments(
+    arguments = engines.default_libpq_parameters(
         url, connect_seconds=CONNECT_TIMEOUT_SECONDS, silence_ms=TCP_TIMEOUT_MS
     )
     if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:

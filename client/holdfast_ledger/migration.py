@@ -34,7 +34,7 @@ def prepare_tables(connection: Connection) -> None:
         connection.execute(select(func.pg_advisory_xact_lock(_CREATE_LOCK)))
     found = inspect(connection).get_multi_columns(filter_names=tuple(metadata.tables))
     columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
-    _refuse_foreign_tables(columns)
+    _reject_table_name_conflicts(columns)
     metadata.create_all(connection)
     if "payments" not in columns:
         create_trigger(connection)
@@ -42,7 +42,7 @@ def prepare_tables(connection: Connection) -> None:
         "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]
     ):
         try:
-            _add_refund_ids(connection)
+            _add_refund_id_columns(connection)
         except Exception as error:
             error.add_note(
                 "The ledger was not migrated and is unchanged: see docs/guide/ledger.md, 'Upgrading'."
@@ -50,7 +50,7 @@ def prepare_tables(connection: Connection) -> None:
             raise
 
 
-def _refuse_foreign_tables(columns: dict[str, set[str]]) -> None:
+def _reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
     """Refuse an application's own table `payments` now; otherwise the first capture would fail, after the provider was called."""
     for name, present in columns.items():
         missing = set(metadata.tables[name].columns.keys()) - present - {"refund_id"}
@@ -61,7 +61,7 @@ def _refuse_foreign_tables(columns: dict[str, set[str]]) -> None:
             )
 
 
-def _add_refund_ids(connection: Connection) -> None:
+def _add_refund_id_columns(connection: Connection) -> None:
     for table in _MIGRATED_TABLES:
         connection.exec_driver_sql(f"ALTER TABLE {table} ADD COLUMN {_NEW_COLUMN}")
     if connection.dialect.name == "postgresql":
@@ -71,7 +71,7 @@ def _add_refund_ids(connection: Connection) -> None:
     create_trigger(connection)
 
 
-def _refuse_references(connection: Connection, tables: tuple[str, ...]) -> None:
+def _reject_incoming_foreign_keys(connection: Connection, tables: tuple[str, ...]) -> None:
     """Refuse an application's foreign key to `tables`. It would lose its target, and could delete rows by cascade."""
     for (_, name), keys in inspect(connection).get_multi_foreign_keys().items():
         for key in keys:
@@ -84,7 +84,7 @@ def _refuse_references(connection: Connection, tables: tuple[str, ...]) -> None:
 
 
 def _replace_postgresql_keys(connection: Connection) -> None:
-    _refuse_references(connection, ("payments",))
+    _reject_incoming_foreign_keys(connection, ("payments",))
     execute, inspector = connection.exec_driver_sql, inspect(connection)
     quote = connection.dialect.identifier_preparer.quote
     for key in inspector.get_foreign_keys("entries"):
@@ -101,7 +101,7 @@ def _rebuild_sqlite_tables(connection: Connection) -> None:
     The stored definitions are reused, which keeps the columns, indexes and triggers that an application has added. No table is
     renamed, because views would follow the new name.
     """
-    _refuse_references(connection, _MIGRATED_TABLES)
+    _reject_incoming_foreign_keys(connection, _MIGRATED_TABLES)
     execute = connection.exec_driver_sql
     quote = connection.dialect.identifier_preparer.quote_identifier
     definitions = execute(

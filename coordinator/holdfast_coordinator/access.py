@@ -74,7 +74,7 @@ class Identity:
     name: str | None
     rights: Mapping[Right, tuple[str, ...]]
 
-    def has_right(self, right: Right) -> bool:
+    def has_right_on_any_key(self, right: Right) -> bool:
         """Return whether this identity has the permission for at least one key."""
         return right in self.rights
 
@@ -179,8 +179,8 @@ def parse_access(configured: AccessSettings, *, by_certificate: bool) -> Identit
             )
         names.add(each.name)
         identities.append(identity)
-        _add_digests(f"{where}.bearer_sha256", each.bearer_sha256, identity, digests)
-        _add_certificate_names(
+        _index_token_digests(f"{where}.bearer_sha256", each.bearer_sha256, identity, digests)
+        _index_certificate_names(
             f"{where}.certificate_names", each.certificate_names, identity, certificates
         )
         if each.certificate_names and not by_certificate:
@@ -255,7 +255,7 @@ def _drop_covered_prefixes(prefixes: Iterable[str]) -> tuple[str, ...]:
     return tuple(kept)
 
 
-def _add_digests(
+def _index_token_digests(
     where: str, configured: list[str], identity: Identity, digests: dict[bytes, Identity]
 ) -> None:
     if len(configured) > DIGESTS_MAX:
@@ -271,7 +271,7 @@ def _add_digests(
             )
 
 
-def _add_certificate_names(
+def _index_certificate_names(
     where: str, configured: list[str], identity: Identity, certificates: dict[str, Identity]
 ) -> None:
     if len(configured) > CERTIFICATE_NAMES_MAX:

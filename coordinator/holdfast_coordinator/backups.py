@@ -85,9 +85,9 @@ def restore(
     header, payload = _read_backup(path)
     _load_state_machine(path, payload, NO_LIMITS)
     machine = _load_state_machine(path, payload, config.machine_limits)
-    _check_incarnation(path, config, machine)
+    _require_newer_incarnation(path, config, machine)
     table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
-    _check_state(path, machine)
+    _check_backup_invariants(path, machine)
     return _write_data_directories(
         config, nodes, data_dir, machine, header.info.index, header.info.term
     )
@@ -169,7 +169,7 @@ def _is_listening(host: str, port: int) -> bool:
 def _read_backup(path: Path) -> tuple[snapshots.SnapshotHeader, bytes]:
     """Read a backup's header and lock state, dropping its membership, which cluster.yml replaces."""
     try:
-        header, payload = snapshots.inspect(path)
+        header, payload = snapshots.read_verified_snapshot(path)
         return header, split_snapshot_payload(payload)[1]
     except (ValueError, OSError) as error:
         raise BackupError(f"{path}: {error}") from error
@@ -180,11 +180,11 @@ def _load_state_machine(path: Path, payload: bytes, limits: table.Limits) -> tab
         machine = table.Machine.restore(payload, limits)
     except table.SnapshotUnreadable as error:
         raise BackupError(f"{path}: {error}") from error
-    _check_state(path, machine)
+    _check_backup_invariants(path, machine)
     return machine
 
 
-def _check_state(path: Path, machine: table.Machine) -> None:
+def _check_backup_invariants(path: Path, machine: table.Machine) -> None:
     try:
         table.check_invariants(machine)
     except table.InvariantViolation as violation:
@@ -193,7 +193,7 @@ def _check_state(path: Path, machine: table.Machine) -> None:
         ) from violation
 
 
-def _check_incarnation(path: Path, config: ClusterConfig, machine: table.Machine) -> None:
+def _require_newer_incarnation(path: Path, config: ClusterConfig, machine: table.Machine) -> None:
     before = table.incarnation_of(machine)
     if config.incarnation > before:
         return

@@ -18,7 +18,7 @@ def is_new_cluster(config: ClusterConfig) -> bool:
     return not any(is_bootstrapped(node.data_dir) for node in config.nodes)
 
 
-def find_startup_deadlock(config: ClusterConfig) -> str | None:
+def find_missing_bootstrap_error(config: ClusterConfig) -> str | None:
     """Return an error message if nodes await admission but no cluster exists to admit them, or None."""
     directories = [node.data_dir for node in config.nodes]
     waiting = [each for each in directories if is_awaiting_admission(each)]
@@ -46,7 +46,7 @@ def format_bootstrap_advice(*directories: Path) -> str:
     )
 
 
-def find_bootstrap_error(config: ClusterConfig, node: str) -> str | None:
+def find_token_reuse_error(config: ClusterConfig, node: str) -> str | None:
     """Return an error message if `--bootstrap` would reissue the fencing tokens of an earlier cluster, or None.
 
     The flag has no effect on an initialized directory, so it is allowed there.

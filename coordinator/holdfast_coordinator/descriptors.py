@@ -22,7 +22,7 @@ REQUESTED_DESCRIPTORS_MAX: Final = 1 << 20
 """The file descriptor limit to request when the system sets no hard limit."""
 
 
-def raise_limit() -> int:
+def raise_open_file_limit() -> int:
     """Raise the soft file descriptor limit as far as allowed, and return the new limit.
 
     The usual soft limit of 1,024 exists for programs that use `select`. macOS reports no hard limit but rejects values

@@ -17,7 +17,7 @@ from holdfast.table import decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.storage.verification import inspect_journal
+from holdfast_coordinator.raft.storage.verification import read_verified_journal
 
 SESSION_CHARS_SHOWN = 6
 
@@ -29,7 +29,7 @@ class CorruptJournalError(ValueError):
 def verify(path: Path) -> dict[str, Any]:
     """Verify the journal in the data directory `path` and return a summary, or raise `CorruptJournalError`."""
     try:
-        found = inspect_journal(path)
+        found = read_verified_journal(path)
     except EngineFailure as failure:
         raise CorruptJournalError(str(failure)) from failure
     fields = dataclasses.asdict(dataclasses.replace(found, entries=()))
@@ -46,7 +46,7 @@ def dump(path: Path, first: int | None = None, last: int | None = None) -> Itera
     Raises `CorruptJournalError` before the first entry if the journal is unreadable.
     """
     try:
-        entries = inspect_journal(path).entries
+        entries = read_verified_journal(path).entries
     except EngineFailure as failure:
         raise CorruptJournalError(str(failure)) from failure
     for entry in entries:
@@ -61,7 +61,7 @@ def _describe_entry(entry: tuple[bytes, int, int]) -> dict[str, Any]:
         return described | {"type": "leader began"}
     if command[:1] == messages.ENTRY_ADMIT:
         try:
-            node, directory = messages.parse_admission(command)
+            node, directory = messages.decode_directory_admission_entry(command)
         except messages.MessageError:
             return described | {"type": "unknown"}
         return described | {"type": "node replaced", "node": node, "directory": directory}

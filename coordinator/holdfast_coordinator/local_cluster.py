@@ -64,7 +64,7 @@ class LocalCluster:
         self.directory = directory
         self._settings = settings
         self.names = tuple(f"n{number}" for number in range(1, nodes + 1))
-        ports = free_ports(3 * nodes)
+        ports = find_free_ports(3 * nodes)
         self._http = {name: f"127.0.0.1:{ports.pop()}" for name in self.names}
         self._raft = {name: f"127.0.0.1:{ports.pop()}" for name in self.names}
         self.redis = {name: f"127.0.0.1:{ports.pop()}" for name in self.names if redis}
@@ -76,7 +76,7 @@ class LocalCluster:
         self.config_path.write_text(self._render_config())
         self._before_start(self.config_path)
         try:
-            await self._start(self.names, "--bootstrap")
+            await self._spawn_nodes_and_wait_ready(self.names, "--bootstrap")
         except BaseException:
             await self.stop()
             raise
@@ -131,7 +131,7 @@ class LocalCluster:
 
     async def start(self, *names: str) -> None:
         """Start stopped nodes and wait until they are ready, which requires a quorum."""
-        await self._start(names)
+        await self._spawn_nodes_and_wait_ready(names)
 
     async def start_without_waiting(self, name: str, *options: str) -> None:
         """Start a node without waiting for it to become ready."""
@@ -139,7 +139,7 @@ class LocalCluster:
 
     def move(self, name: str, epoch: int) -> None:
         """Assign new ports to a stopped node and write them and `epoch` to cluster.yml, without notifying its peers."""
-        http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
+        http, raft = (f"127.0.0.1:{port}" for port in find_free_ports(2))
         text = self.config_path.read_text()
         text = text.replace(self._http[name], http).replace(self._raft[name], raft)
         lines = [line for line in text.splitlines() if not line.startswith("epoch:")]
@@ -148,7 +148,7 @@ class LocalCluster:
 
     def add_node_to_config(self, name: str) -> None:
         """Add a node to cluster.yml, so that it can be started and joined with `holdfast members add`."""
-        http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
+        http, raft = (f"127.0.0.1:{port}" for port in find_free_ports(2))
         self.names, self._http[name], self._raft[name] = (*self.names, name), http, raft
         lines = self.config_path.read_text().splitlines()
         last = max(at for at, line in enumerate(lines) if line.startswith("  - {name:"))
@@ -163,7 +163,7 @@ class LocalCluster:
         """Return the path of a node's data directory."""
         return self.directory / "data" / name
 
-    async def _start(self, names: Iterable[str], *options: str) -> None:
+    async def _spawn_nodes_and_wait_ready(self, names: Iterable[str], *options: str) -> None:
         names = tuple(names)
         await asyncio.gather(*(self._spawn(name, *options) for name in names))
         await asyncio.gather(*(self.wait_ready(name) for name in names))
@@ -206,12 +206,12 @@ class LocalCluster:
     def _render_config(self) -> str:
         lines = [f"cluster: local-{os.urandom(4).hex()}", "data_dir: ./data", "nodes:"]
         lines += [
-            f"  - {{name: {name}, http: '{self._http[name]}', raft: '{self._raft[name]}'{self._redis_setting(name)}}}"
+            f"  - {{name: {name}, http: '{self._http[name]}', raft: '{self._raft[name]}'{self._format_redis_yaml_field(name)}}}"
             for name in self.names
         ]
         return "\n".join([*lines, self._settings]) + "\n"
 
-    def _redis_setting(self, name: str) -> str:
+    def _format_redis_yaml_field(self, name: str) -> str:
         return f", redis: '{self.redis[name]}'" if name in self.redis else ""
 
     async def _spawn(self, name: str, *options: str) -> None:
@@ -238,7 +238,7 @@ class LocalCluster:
         return text[-500:] or "(the log is empty)"
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """Return `count` distinct free loopback ports from the block reserved for this process.
 
     They lie below the ephemeral range (32768 and up), so an outgoing connection cannot take the port of a stopped node.

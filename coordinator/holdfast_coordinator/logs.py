@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TextIO, cast, get_args
 import msgspec
 import structlog
 
-from holdfast.reading.escaping import escaped
+from holdfast.reading.escaping import escape_unprintable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,7 +57,9 @@ def configure(settings: LogSettings, node: str, stream: TextIO | None = None) ->
     """
     stream = stream or sys.stderr
     level = logging.getLevelNamesMapping()[settings.level.upper()]
-    as_text = settings.format == "console" or (settings.format == "auto" and stream.isatty())
+    sample_as_json_lines = settings.format == "console" or (
+        settings.format == "auto" and stream.isatty()
+    )
     shared: list[Any] = [
         structlog.stdlib.add_logger_name,
         structlog.processors.add_log_level,
@@ -74,8 +76,8 @@ def configure(settings: LogSettings, node: str, stream: TextIO | None = None) ->
         logger_factory=structlog.stdlib.LoggerFactory(),
     )
     last: list[Any] = (
-        [_escape_values, structlog.dev.ConsoleRenderer(colors=stream.isatty())]
-        if as_text
+        [_escape_control_characters, structlog.dev.ConsoleRenderer(colors=stream.isatty())]
+        if sample_as_json_lines
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     )
     handler = logging.StreamHandler(stream)
@@ -101,10 +103,12 @@ def _make_node_name_processor(node: str) -> Any:
     return add
 
 
-def _escape_values(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
+def _escape_control_characters(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
     """Escape control characters in a log event's strings, since client-supplied text may reach a terminal."""
     return {
-        name: escaped(value) if isinstance(value, str) and name not in _TRACEBACK_FIELDS else value
+        name: escape_unprintable(value)
+        if isinstance(value, str) and name not in _TRACEBACK_FIELDS
+        else value
         for name, value in event.items()
     }
 

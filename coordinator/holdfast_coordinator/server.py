@@ -17,11 +17,11 @@ import structlog
 from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table import FormatLevelRange
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.limits import digest
+from holdfast.table.limits import hash_limits
 from holdfast_coordinator import descriptors, logs
 from holdfast_coordinator.addresses import ConfigAddressBook
 from holdfast_coordinator.bootstrap_check import (
-    find_bootstrap_error,
+    find_token_reuse_error,
     format_bootstrap_advice,
     is_awaiting_admission,
 )
@@ -30,14 +30,14 @@ from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
-from holdfast_coordinator.node.node import why_not_readable
+from holdfast_coordinator.node.node import explain_unsupported_entry
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
 from holdfast_coordinator.node.vitals import HealthCollector
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, EngineFailure
 from holdfast_coordinator.raft.ports import EnginePort
 from holdfast_coordinator.reachability import find_loopback_hostnames
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
-from holdfast_coordinator.server_certificates import ServerCertificate
+from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.service_manager import SystemdNotifier
 
 log = structlog.get_logger("holdfast.server")
@@ -69,14 +69,14 @@ def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
     logs.configure(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
     GcTuner().install()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=_uvloop_factory_if_installed()) as runner:
         return runner.run(_serve(config, node, manager, bootstrap=bootstrap))
 
 
 async def _serve(
     config: ClusterConfig, name: str, manager: SystemdNotifier, *, bootstrap: bool
 ) -> int:
-    if bootstrap and (why_not := find_bootstrap_error(config, name)):
+    if bootstrap and (why_not := find_token_reuse_error(config, name)):
         sys.stderr.write(f"holdfast: node {name} cannot start: {why_not}\n")
         return EXIT_CONFIGURATION
     if bootstrap and is_awaiting_admission(data_dir := config.node(name).data_dir):
@@ -89,14 +89,18 @@ async def _serve(
     metrics.quota_labels = config.quota_labels
     node, engine = build_node(config, name, bootstrap=bootstrap)
     node.apply_observer = metrics.observe_apply
-    limits = descriptors.cap_connection_limits(config.http_limits, descriptors.raise_limit())
+    limits = descriptors.cap_connection_limits(
+        config.http_limits, descriptors.raise_open_file_limit()
+    )
     if limits.connections_max < min(
         descriptors.LOW_CONNECTION_LIMIT, config.http_limits.connections_max
     ):
         log.warning("few_descriptors", node=name, connections_max=limits.connections_max)
     try:
         tls = config.http_tls
-        certificate = None if tls is None else ServerCertificate(tls.files_for_node(name), name)
+        certificate = (
+            None if tls is None else ReloadingServerTlsContext(tls.files_for_node(name), name)
+        )
         await node.start()
         signs = HealthCollector(config, name, stalls=lambda: engine.stats.stalls)
         node.vitals = signs.read
@@ -114,7 +118,7 @@ async def _serve(
             metrics=metrics,
             console=config.console,
         )
-        redis = await _start_redis(config, name, node, http, certificate)
+        redis = await _start_redis_listener(config, name, node, http, certificate)
     except (EngineFailure, HttpListenError, CertificateError, RedisListenError) as failure:
         sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
         await node.stop()
@@ -123,7 +127,7 @@ async def _serve(
         why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
     log.info("serving", node=name, http=str(address), data_dir=str(config.node(name).data_dir))
-    manager.ready(lambda: is_alive(node, engine), lambda: format_status_line(node))
+    manager.ready(lambda: is_node_making_progress(node, engine), lambda: format_status_line(node))
     readiness = ReadinessLog(node)
     readiness.start()
     await asyncio.wait((stop, engine.failed), return_when=asyncio.FIRST_COMPLETED)
@@ -144,12 +148,12 @@ async def _serve(
     return EXIT_OK if reason is None else EXIT_FAILED
 
 
-async def _start_redis(
+async def _start_redis_listener(
     config: ClusterConfig,
     name: str,
     node: Node,
     http: HttpServer,
-    certificate: ServerCertificate | None,
+    certificate: ReloadingServerTlsContext | None,
 ) -> RedisServer | None:
     """Start the listener for Redis clients if one is configured, or raise `RedisListenError`."""
     address = config.node(name).redis
@@ -171,7 +175,7 @@ async def _start_redis(
         raise
 
 
-def is_alive(node: Node, engine: Engine) -> bool:
+def is_node_making_progress(node: Node, engine: Engine) -> bool:
     """Return whether the node's Raft engine and background tasks are still making progress.
 
     A node without a leader counts as alive, because a restart would not help.
@@ -199,16 +203,16 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         heartbeat_ms=config.timing.heartbeat_ms,
         election_ms=(config.timing.election_ms_min, config.timing.election_ms_max),
         bootstrap=bootstrap,
-        limits_digest=digest(config.machine_limits),
+        limits_digest=hash_limits(config.machine_limits),
         certificates=None if config.raft_tls is None else config.raft_tls.files_for_node(name),
         compaction=CompactionConfig(
-            command=compaction.subprocess_command(),
-            parameters=compaction.job_parameters(config.machine_limits),
+            command=compaction.snapshot_subprocess_command(),
+            parameters=compaction.serialize_limits(config.machine_limits),
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,
         ),
-        why_not_readable=lambda payload: why_not_readable(payload, levels),
+        why_not_readable=lambda payload: explain_unsupported_entry(payload, levels),
     )
     engines: list[Engine] = []
     addresses = ConfigAddressBook(config, name, os.environ)
@@ -239,7 +243,7 @@ def wall_time_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+def _uvloop_factory_if_installed() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
     except ImportError:

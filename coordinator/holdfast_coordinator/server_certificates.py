@@ -34,13 +34,15 @@ def load_server_context(files: HttpsCertificateFiles) -> ssl.SSLContext:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text
     )
     certificates.load_chain(context, files.certificate, files.key)
-    _test_handshake(files, text)
+    _verify_and_list_hostnames(files, text)
     return context
 
 
-def server_names(files: HttpsCertificateFiles) -> frozenset[str]:
+def read_certificate_hostnames(files: HttpsCertificateFiles) -> frozenset[str]:
     """Return the DNS names and IP addresses that the server certificate covers, or raise `CertificateError`."""
-    return _test_handshake(files, certificates.read_pem("certificate", files.certificate))
+    return _verify_and_list_hostnames(
+        files, certificates.read_pem("certificate", files.certificate)
+    )
 
 
 def find_certificate_warnings(
@@ -51,11 +53,11 @@ def find_certificate_warnings(
     Call after `load_server_context`. `host` is the node's configured host name, and `authorities` are the local files of CAs that
     may have signed the certificate.
     """
-    found = certificates.key_warnings(files.key)
+    found = certificates.key_permission_warnings(files.key)
     known = [certificates.read_pem("ca", path) for path in authorities]
     known.append(certificates.read_pem("certificate", files.certificate))
     found += certificates.strict_verification_warnings(files.certificate, files.key, known)
-    names, host = server_names(files), host.lower()
+    names, host = read_certificate_hostnames(files), host.lower()
     wildcard = f"*.{host.partition('.')[2]}"
     if host not in names and wildcard not in names:
         held = ", ".join(sorted(names)) or "none"
@@ -66,7 +68,7 @@ def find_certificate_warnings(
     return found
 
 
-class ServerCertificate(certificates.CertificateReloader[ssl.SSLContext]):
+class ReloadingServerTlsContext(certificates.CertificateReloader[ssl.SSLContext]):
     """The server's TLS context, reloaded for new connections when its files change."""
 
     def __init__(self, files: HttpsCertificateFiles, node: str) -> None:
@@ -74,7 +76,7 @@ class ServerCertificate(certificates.CertificateReloader[ssl.SSLContext]):
         super().__init__(files.paths, lambda: load_server_context(files), f"node {node}, for HTTP,")
 
 
-def _test_handshake(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
+def _verify_and_list_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
     """Test the server certificate with an in-memory TLS handshake and return the names that it covers.
 
     The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.

@@ -53,9 +53,9 @@ class SystemdNotifier:
 
     def ready(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
         """Notify systemd that the node is ready, and start sending watchdog pings and status changes."""
-        self._status = _to_status_line(status())
+        self._status = _truncate_to_single_line(status())
         self._send(f"READY=1\nSTATUS={self._status}")
-        self._send_heartbeat(is_alive, status)
+        self._send_watchdog_and_status(is_alive, status)
 
     def stopping(self) -> None:
         """Notify systemd that the node is shutting down, and stop the watchdog pings."""
@@ -64,20 +64,22 @@ class SystemdNotifier:
             self._timer = None
         self._send("STOPPING=1\nSTATUS=stopping")
 
-    def _send_heartbeat(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
+    def _send_watchdog_and_status(
+        self, is_alive: Callable[[], bool], status: Callable[[], str]
+    ) -> None:
         if self._address is None:
             return
         words = []
         if self.ping_seconds is not None and is_alive():
             words.append("WATCHDOG=1")
-        if (now := _to_status_line(status())) != self._status:
+        if (now := _truncate_to_single_line(status())) != self._status:
             self._status = now
             words.append(f"STATUS={now}")
         if words:
             self._send("\n".join(words))
         delay = self.ping_seconds or STATUS_SECONDS
         self._timer = asyncio.get_running_loop().call_later(
-            min(delay, STATUS_SECONDS), self._send_heartbeat, is_alive, status
+            min(delay, STATUS_SECONDS), self._send_watchdog_and_status, is_alive, status
         )
 
     def _send(self, words: str) -> None:
@@ -93,5 +95,5 @@ class SystemdNotifier:
                 sender.send(words.encode())
 
 
-def _to_status_line(status: str) -> str:
+def _truncate_to_single_line(status: str) -> str:
     return status.replace("\n", " ")[:STATUS_CHARS_MAX]

@@ -44,18 +44,18 @@ class FencedBooks:
     """Books in a `Ledger`, which checks the fence and the unique payment key in the transaction that writes."""
 
     def __init__(self, path: Path, on_refused: Callable[[Stale], object] | None = None) -> None:
-        self._ledger = Ledger(path, on_refused=on_refused)
+        self._get_or_open_ledger = Ledger(path, on_refused=on_refused)
 
     def is_captured(self, payment: str) -> bool:
         """Return whether the ledger has a capture of the payment."""
-        return self._ledger.payment(payment) is not None
+        return self._get_or_open_ledger.payment(payment) is not None
 
     def book(
         self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Call `before_write`, then book a charge or refund under the grant's fence."""
-        refund = partial(self._ledger.refund, refund_id=row.refund_id)
-        record = self._ledger.capture if row.action == "collect" else refund
+        refund = partial(self._get_or_open_ledger.refund, refund_id=row.refund_id)
+        record = self._get_or_open_ledger.capture if row.action == "collect" else refund
         before_write()
         record(
             grant,
@@ -77,11 +77,11 @@ class FencedBooks:
                 row.currency,
                 row.refund_id or "",
             )
-            for payment, action in sorted(self._ledger.orders())
+            for payment, action in sorted(self._get_or_open_ledger.orders())
             for row in (
-                [self._ledger.payment(payment)]
+                [self._get_or_open_ledger.payment(payment)]
                 if action == CAPTURE
-                else self._ledger.refunds(payment)
+                else self._get_or_open_ledger.refunds(payment)
             )
             if row is not None
         ]
@@ -89,14 +89,14 @@ class FencedBooks:
     def is_balanced(self) -> bool:
         """Return whether the ledger's debits equal its credits."""
         try:
-            self._ledger.check_balanced()
+            self._get_or_open_ledger.check_balanced()
         except Unbalanced:
             return False
         return True
 
     def close(self) -> None:
         """Close the ledger's database connections."""
-        self._ledger.close()
+        self._get_or_open_ledger.close()
 
 
 class NaiveBooks:
@@ -116,13 +116,13 @@ class NaiveBooks:
 
     def is_captured(self, payment: str) -> bool:
         """Return whether the table has a charge for the payment."""
-        return any(row.action == "collect" for row in self._rows_of(payment))
+        return any(row.action == "collect" for row in self._select_payment_rows(payment))
 
     def book(
         self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Insert a charge or refund unless it is already present, ignoring the fence."""
-        if row not in self._rows_of(row.payment):
+        if row not in self._select_payment_rows(row.payment):
             before_write()
             self._execute("INSERT INTO bookings VALUES (?, ?, ?, ?, ?, ?)", *astuple(row))
 
@@ -137,7 +137,7 @@ class NaiveBooks:
     def close(self) -> None:
         """Do nothing: each statement has its own connection."""
 
-    def _rows_of(self, payment: str) -> list[Message]:
+    def _select_payment_rows(self, payment: str) -> list[Message]:
         return self._execute("SELECT * FROM bookings WHERE payment = ?", payment)
 
     def _execute(self, statement: str, *values: object) -> list[Message]:

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from holdfast.cli.arguments import EXISTING_FILE
-from holdfast.cli.errors import require_extras
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.options import json_option
 
 DEMO_WORKERS_MAX: Final = 64
@@ -46,7 +46,7 @@ DEMO_WORKERS_MAX: Final = 64
     help="Print the address of the console, freeze the worker for longer, and keep the cluster until Ctrl-C.",
 )
 @json_option
-@require_extras("server,ledger")
+@explain_missing_extras("server,ledger")
 def demo(
     messages: Path | None,
     workers: int,

@@ -205,7 +205,7 @@ class DemoDirector:
             self._workers[name] = worker
             try:
                 async with asyncio.TaskGroup() as pair:
-                    gate = pair.create_task(self._serve_gate(worker))
+                    gate = pair.create_task(self._answer_worker_fault_requests(worker))
                     await self._deliver_messages(worker)
                     gate.cancel()
             except* link.LinkClosed:
@@ -220,7 +220,7 @@ class DemoDirector:
         await worker.receive()
         while True:
             line.state, line.activity = "idle", ""
-            delivery = await self._next_delivery(worker.name)
+            delivery = await self._wait_for_next_delivery(worker.name)
             if delivery is None:
                 await worker.send({"end": True})
                 return
@@ -229,9 +229,9 @@ class DemoDirector:
             await worker.send({"delivery": delivery.number, "message": delivery.message})
             report = msgspec.convert(await worker.receive(), DeliveryReport)
             self._record_late_write(worker.name, report)
-            self._settle_delivery(worker.name, report)
+            self._ack_reject_or_requeue(worker.name, report)
 
-    async def _next_delivery(self, name: str) -> Delivery | None:
+    async def _wait_for_next_delivery(self, name: str) -> Delivery | None:
         while not self._ended:
             now = self._now()
             delivery = self._queue.take(name, now)
@@ -239,7 +239,7 @@ class DemoDirector:
                 self._deliveries[delivery.number] = delivery
                 self.state.redelivered = self._queue.redelivered
                 return delivery
-            at = self._queue.next_change_at()
+            at = self._queue.next_timer_expiry()
             changed = self._queue_changed
             try:
                 await asyncio.wait_for(changed.wait(), None if at is None else max(0.0, at - now))
@@ -247,7 +247,7 @@ class DemoDirector:
                 continue  # a delayed or expired message is now ready
         return None
 
-    def _settle_delivery(self, name: str, report: DeliveryReport) -> None:
+    def _ack_reject_or_requeue(self, name: str, report: DeliveryReport) -> None:
         """Acknowledge, dead-letter or requeue a delivery."""
         order = self._deliveries.pop(report.delivery).message.order
         state, now = self.state, self._now()
@@ -263,7 +263,7 @@ class DemoDirector:
                 state.captured += 1
                 state.workers[name].captured += 1
             self._queue.ack(report.delivery, now)
-        elif self._is_final(order, report.outcome):
+        elif self._is_permanent_failure(order, report.outcome):
             state.rejected += self._queue.reject(report.delivery, now, report.detail)
         else:
             self._last_failure = report.detail
@@ -272,11 +272,13 @@ class DemoDirector:
             state.settled, self._last_progress = self._queue.settled, now
         self._notify_queue_changed()
 
-    def _is_final(self, order: Order, outcome: Outcome) -> bool:
+    def _is_permanent_failure(self, order: Order, outcome: Outcome) -> bool:
         """Return whether it is useless to deliver a failed message again."""
         if outcome is Outcome.NOT_COLLECTED:
             collect = Order(order.payment, "collect")
-            return collect not in self._done["collect"] and not self._queue.count_unsettled(collect)
+            return collect not in self._done[
+                "collect"
+            ] and not self._queue.count_unsettled_for_order(collect)
         if outcome is Outcome.LOOKUP_FAILED:
             return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
         return outcome in (Outcome.DECLINED, Outcome.MISMATCH)
@@ -298,7 +300,7 @@ class DemoDirector:
 
     # -- fault injection -------------------------------------------------------------------------------------------------
 
-    async def _serve_gate(self, worker: WorkerProcess) -> None:
+    async def _answer_worker_fault_requests(self, worker: WorkerProcess) -> None:
         """Decide at each step of a worker's handler whether it continues, fails or is frozen."""
         try:
             while True:
@@ -307,7 +309,7 @@ class DemoDirector:
                 delivery = self._deliveries.get(waiting["delivery"])
                 step = Step(waiting["step"])
                 if delivery is None:
-                    await worker.resume_step()
+                    await worker.continue_or_inject_fault()
                 elif step is Step.IN_WRITE:
                     await self._allow_or_freeze_write(worker, delivery)
                 else:
@@ -323,7 +325,7 @@ class DemoDirector:
         fault = None
         if frozen is None or frozen.delivery != delivery.number:  # the frozen worker must survive
             fault = self._schedule.take(order.action, step, len(self._done[order.action]))
-        await worker.resume_step(fault)
+        await worker.continue_or_inject_fault(fault)
         if fault is None:
             return
         if all(seen is not fault for _, seen in self.state.faults):
@@ -338,11 +340,11 @@ class DemoDirector:
         if self.state.frozen is None and order.action == "collect":
             self._written.add(order)
             if len(self._written) > self._freeze_at:
-                await self._freeze(worker, delivery)
+                await self._freeze_worker_past_lease(worker, delivery)
                 return
-        await worker.resume_step()
+        await worker.continue_or_inject_fault()
 
-    async def _freeze(self, worker: WorkerProcess, delivery: Delivery) -> None:
+    async def _freeze_worker_past_lease(self, worker: WorkerProcess, delivery: Delivery) -> None:
         """Stop a worker until its lease has ended and another worker has booked its payment."""
         message = delivery.message
         worker.freeze()
@@ -360,7 +362,7 @@ class DemoDirector:
             console = f"{self._cluster.url(self._cluster.names[0])}/ui/"
             self.state.log_event(f"see its lock: {console}#/lock/{quote(key, safe='')}")
         await self._frozen_overtaken.wait()
-        await worker.resume_step()  # buffered in the socket until the worker resumes
+        await worker.continue_or_inject_fault()  # buffered in the socket until the worker resumes
         worker.wake()
         line.state = "working"
         self.state.log_event(f"{worker.name}: woken up (SIGCONT), in the middle of its write")
@@ -399,7 +401,7 @@ class DemoDirector:
         else:
             frozen.late_write = "stale" if report.stale else "failed"
 
-    def _is_leader_to_be_killed(self) -> bool:
+    def _is_leader_kill_due(self) -> bool:
         """Return whether the leader kill is due; with `--ui` it waits for the frozen worker's late write."""
         frozen = self.state.frozen
         is_written = frozen is not None and frozen.late_write is not None
@@ -407,7 +409,7 @@ class DemoDirector:
         return self._queue.settled >= self._kill_at and may_be_killed
 
     async def _kill_and_restart_the_leader(self) -> None:
-        await self._wait_until(self._is_leader_to_be_killed)
+        await self._wait_until(self._is_leader_kill_due)
         leader: str | None = None
         async with holdfast.connect(
             self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS
@@ -442,7 +444,9 @@ class DemoDirector:
                     self._update_node_status(name, statuses.get(self._cluster.url(name)))
                 frozen = self.state.frozen
                 key = frozen.lock_key if frozen is not None and frozen.late_write is None else None
-                self.state.gaps.set_work_pending(self._queue.has_work_besides(key), self._now())
+                self.state.gaps.set_work_pending(
+                    self._queue.has_unsettled_for_other_keys(key), self._now()
+                )
                 self._on_change(self.state)
                 if self._now() - self._last_progress > STALL_SECONDS_MAX:
                     raise DemoError(

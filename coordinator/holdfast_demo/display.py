@@ -133,7 +133,7 @@ def _event_style(line: str) -> str:
     return "bold cyan" if "FROZEN" in line else ""
 
 
-def show_malformed(view: ProgressDisplay, parsed: ParsedMessageFile) -> None:
+def print_malformed_lines(view: ProgressDisplay, parsed: ParsedMessageFile) -> None:
     """Print the malformed input lines that were skipped."""
     for bad in parsed.malformed:
         view.print_line(f"line {bad.line} skipped: {bad.reason}")

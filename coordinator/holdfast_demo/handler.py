@@ -15,7 +15,7 @@ from holdfast_demo.provider_client import Declined, ProviderClient
 from holdfast_ledger import AsyncLedger
 
 
-class NotCollected(Exception):
+class PaymentNotYetCollected(Exception):
     """A refund arrived before its payment was collected. Deliver the message again later."""
 
 
@@ -85,13 +85,13 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
         "payments/{payment}/refunds/{refund_id}",
         lock="customers/{customer}",
         recover=find_refund,
-        no_effect=(Declined, NotCollected),
+        no_effect=(Declined, PaymentNotYetCollected),
     )
     async def refund(
         payment: str, refund_id: str, customer: str, amount: int, currency: str
     ) -> str:
         if await ledger.payment(payment) is None:
-            raise NotCollected(f"payment {payment} has not been collected")
+            raise PaymentNotYetCollected(f"payment {payment} has not been collected")
         key = current_grant().idempotency_key
         reference = await provider.refund(payment, refund_id, customer, amount, currency, key)
         await book_refund(payment, refund_id, customer, amount, currency)

@@ -23,7 +23,7 @@ _WHOLE_FLOAT: Final = re.compile(r"[0-9]+[.,]0")
 _FLOAT: Final = re.compile(r"[0-9]+[.,][0-9]+")
 
 
-def describe_id_damage(value: str) -> str | None:
+def describe_spreadsheet_corruption(value: str) -> str | None:
     """Return an error message suffix if a spreadsheet has evidently altered the id, otherwise None."""
     if _EXPONENT.fullmatch(value):
         return f"is a long number that a spreadsheet has rounded, so distinct ids may now be equal; {IMPORT_AS_TEXT_HINT}"
@@ -70,7 +70,7 @@ class IdColumnChecker:
             else:
                 self._rounded = self._rounded or (line, value)
 
-    def describe_damage(self) -> str | None:
+    def describe_column_corruption(self) -> str | None:
         """Return an error message if the column's ids appear corrupted, otherwise None."""
         if self._whole_float is not None and not self._is_float:
             line, value = self._whole_float

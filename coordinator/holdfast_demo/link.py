@@ -96,7 +96,7 @@ async def send(writer: asyncio.StreamWriter, body: dict[str, Any] | DeliveryRepo
         raise LinkClosed(str(error)) from None
 
 
-class GateClient:
+class FaultInjectionClient:
     """The worker's blocking connection for asking the director which fault to inject at each step."""
 
     def __init__(self, gate: socket.socket) -> None:

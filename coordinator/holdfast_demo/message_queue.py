@@ -29,7 +29,7 @@ class Delivery:
 
 
 @dataclass(frozen=True)
-class _Lease:
+class _InFlightDelivery:
     delivery: Delivery
     worker: str
     expires_at: float
@@ -44,7 +44,7 @@ class MessageQueue:
         self._visibility_seconds = visibility_seconds
         self._ready = deque(range(len(self._messages)))
         self._delayed: list[tuple[float, int]] = []
-        self._leases: dict[int, _Lease] = {}
+        self._leases: dict[int, _InFlightDelivery] = {}
         self._attempts: Counter[int] = Counter()
         self._deliveries = 0
         self._unsettled_by_key = Counter(message.lock_key for message in self._messages)
@@ -71,7 +71,9 @@ class MessageQueue:
         attempt = self._attempts[index]
         self.redelivered += attempt > 1
         delivery = Delivery(self._deliveries, index, self._messages[index], attempt)
-        self._leases[delivery.number] = _Lease(delivery, worker, now + self._visibility_seconds)
+        self._leases[delivery.number] = _InFlightDelivery(
+            delivery, worker, now + self._visibility_seconds
+        )
         return delivery
 
     def ack(self, number: int, now: float) -> bool:
@@ -109,18 +111,18 @@ class MessageQueue:
             self.nack(number, now, 0.0)
         return len(numbers)
 
-    def next_change_at(self) -> float | None:
+    def next_timer_expiry(self) -> float | None:
         """Return when the next delay or visibility timeout expires, or None if there is none."""
         times = [lease.expires_at for lease in self._leases.values()]
         if self._delayed:
             times.append(self._delayed[0][0])
         return min(times, default=None)
 
-    def count_unsettled(self, order: Order) -> int:
+    def count_unsettled_for_order(self, order: Order) -> int:
         """Count the unsettled messages that ask for this order."""
         return self._open_orders[order]
 
-    def has_work_besides(self, lock_key: str | None) -> bool:
+    def has_unsettled_for_other_keys(self, lock_key: str | None) -> bool:
         """Return whether any unsettled message has a lock key other than `lock_key`."""
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 

@@ -3,7 +3,7 @@
 A message has `payment_id`, `customer`, `action` (collect or refund), `amount` (an integer in minor units) and `currency`.
 An optional `refund_id` distinguishes the refunds of one payment. Other columns are ignored.
 
-A malformed record is reported and skipped. Problems that discredit the whole file raise `MessagesError`: amounts in major
+A malformed record is reported and skipped. Problems that discredit the whole file raise `MessageFileError`: amounts in major
 units, ids altered by a spreadsheet, and contradictory messages. `record_reader` parses the file formats.
 """
 
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.reading import spelling
 from holdfast_demo import record_reader
-from holdfast_demo.id_damage import IdColumnChecker, describe_id_damage
+from holdfast_demo.id_damage import IdColumnChecker, describe_spreadsheet_corruption
 from holdfast_demo.message_store import Message as Message
 from holdfast_demo.message_store import (
     PackedMessages,
@@ -70,7 +70,7 @@ _FORMULA_TEXT: Final = re.compile(r'="(.*)"')
 """Matches the `="123"` notation with which spreadsheets mark digits as text."""
 
 
-class MessagesError(Exception):
+class MessageFileError(Exception):
     """The message file is unusable as a whole."""
 
 
@@ -105,19 +105,19 @@ def read_messages(path: Path, progress: Callable[[float], None] | None = None) -
                 raise _TooManyMessages
             return _MessageValidator(table, progress).validate_file()
     except OSError as error:
-        raise MessagesError(f"{path}: {error.strerror or error}") from None
+        raise MessageFileError(f"{path}: {error.strerror or error}") from None
     except _TooManyMessages:
         detail = f"more than {MESSAGES_MAX} messages; the demo keeps them in memory"
-        raise MessagesError(f"{path}: {detail}") from None
-    except (record_reader.FileFormatError, _SuspectFile) as refused:
-        raise MessagesError(f"{path}: {refused}") from None
+        raise MessageFileError(f"{path}: {detail}") from None
+    except (record_reader.FileFormatError, _FileLikelyCorrupted) as refused:
+        raise MessageFileError(f"{path}: {refused}") from None
 
 
 class _TooManyMessages(Exception):
     """The file has more than `MESSAGES_MAX` messages."""
 
 
-class _SuspectFile(Exception):
+class _FileLikelyCorrupted(Exception):
     """A value suggests that the whole file is corrupted, so skipping its line is not enough."""
 
 
@@ -142,8 +142,8 @@ class _MessageValidator:
         """Read all records, check them against each other, and return the valid messages."""
         self._read_records()
         for ids in self._ids.values():
-            if (doubt := ids.describe_damage()) is not None:
-                raise _SuspectFile(doubt)
+            if (doubt := ids.describe_column_corruption()) is not None:
+                raise _FileLikelyCorrupted(doubt)
         self._check_conflicts()
         return ParsedMessageFile(self._messages, tuple(self._malformed), self._malformed_count)
 
@@ -159,7 +159,7 @@ class _MessageValidator:
             if count and not count % _PROGRESS_LINES and self._progress is not None:
                 self._progress(self._table.fraction_read)
             if isinstance(cells, str):
-                self._skip_line(line, cells)
+                self._record_malformed_line(line, cells)
                 continue
             payment, customer, action, amount, currency, refund_id = cells
             try:
@@ -173,7 +173,7 @@ class _MessageValidator:
                 ):
                     payment, customer, packed = self._normalize_record(line, cells)
             except ValueError as error:
-                self._skip_line(line, str(error))
+                self._record_malformed_line(line, str(error))
                 continue
             if payment[0] <= "9":
                 record_payment(line, payment)
@@ -185,7 +185,7 @@ class _MessageValidator:
             if len(self._lines) > MESSAGES_MAX:
                 raise _TooManyMessages
 
-    def _skip_line(self, line: int, reason: str) -> None:
+    def _record_malformed_line(self, line: int, reason: str) -> None:
         self._malformed_count += 1
         if len(self._malformed) < MALFORMED_KEPT_MAX:
             self._malformed.append(MalformedLine(line, reason))
@@ -193,7 +193,7 @@ class _MessageValidator:
     def _normalize_record(self, line: int, cells: Sequence[object]) -> tuple[str, str, str]:
         """Validate a record field by field, and return its payment id, customer and packed message.
 
-        Raises `ValueError` for an invalid field, and `_SuspectFile` if the whole file seems corrupted.
+        Raises `ValueError` for an invalid field, and `_FileLikelyCorrupted` if the whole file seems corrupted.
         """
         is_typed = self._table.is_typed
         *normalized, refund_id = [_normalize_cell(cell, is_typed=is_typed) for cell in cells]
@@ -231,7 +231,7 @@ class _MessageValidator:
             )
         if count > len(found):
             details.append(f"and {count - len(found)} more")
-        raise _SuspectFile("\n".join(details))
+        raise _FileLikelyCorrupted("\n".join(details))
 
 
 def _normalize_cell(cell: object, *, is_typed: bool) -> object:
@@ -249,11 +249,11 @@ def _to_half_width(cell: object) -> object:
 
 
 def _parse_amount(line: int, amount: object, *, is_typed: bool) -> int:
-    """Parse an amount in minor units; raise `_SuspectFile` if the file seems to use major units."""
+    """Parse an amount in minor units; raise `_FileLikelyCorrupted` if the file seems to use major units."""
     if isinstance(amount, str) and not is_typed and _DIGITS.fullmatch(amount):
         amount = int(amount)
-    if isinstance(amount, str) and (damage := describe_id_damage(amount)) is not None:
-        raise _SuspectFile(f"line {line}: amount {amount!r} {damage}")
+    if isinstance(amount, str) and (damage := describe_spreadsheet_corruption(amount)) is not None:
+        raise _FileLikelyCorrupted(f"line {line}: amount {amount!r} {damage}")
     if (isinstance(amount, float) and math.isfinite(amount)) or (
         isinstance(amount, str) and not amount.isdecimal() and _MAJOR_UNIT_AMOUNT.fullmatch(amount)
     ):
@@ -261,7 +261,7 @@ def _parse_amount(line: int, amount: object, *, is_typed: bool) -> int:
             f"line {line}: amount {str(amount)!r} is not in minor units, so the others may not be, either: write each as a whole "
             "number of cents or what the currency's smallest unit is (19.99 EUR is 1999, and 20 EUR is 2000)"
         )
-        raise _SuspectFile(detail)
+        raise _FileLikelyCorrupted(detail)
     if isinstance(amount, bool) or not isinstance(amount, int):
         raise ValueError("amount: an integer of minor units is needed, without quotation marks")  # noqa: TRY004 - callers catch one error type
     if not 1 <= amount <= AMOUNT_MINOR_MAX:
@@ -270,18 +270,18 @@ def _parse_amount(line: int, amount: object, *, is_typed: bool) -> int:
 
 
 def _parse_id(line: int, field: str, value: object, bytes_max: int) -> str:
-    """Validate an id and return it as text; raise `_SuspectFile` if a program seems to have altered it."""
+    """Validate an id and return it as text; raise `_FileLikelyCorrupted` if a program seems to have altered it."""
     if isinstance(value, float):
         value = str(value)
     if not isinstance(value, str):
         raise ValueError(f"{field}: text is needed")  # noqa: TRY004 - callers catch one error type
-    if (damage := describe_id_damage(value)) is not None:
-        raise _SuspectFile(f"line {line}: {field} {value!r} {damage}")
+    if (damage := describe_spreadsheet_corruption(value)) is not None:
+        raise _FileLikelyCorrupted(f"line {line}: {field} {value!r} {damage}")
     if any("\udc80" <= character <= "\udcff" for character in value):
         detail = (
             f"line {line}: {field} is not UTF-8 text; save the file as UTF-8 (in Excel: CSV UTF-8)"
         )
-        raise _SuspectFile(detail)
+        raise _FileLikelyCorrupted(detail)
     try:
         length = len(value.encode())
     except UnicodeEncodeError:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import web
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_demo.message_store import Message, Order
 from holdfast_demo.provider import Declined, LookupFailed, Provider
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def listen() -> tuple[socket.socket, str]:
+def open_loopback_listener() -> tuple[socket.socket, str]:
     """Return a listening socket on a free loopback port, and its URL."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     return socket.create_server(("127.0.0.1", port)), f"http://127.0.0.1:{port}"
 
 
@@ -75,9 +75,9 @@ async def serve(
 
 
 @asynccontextmanager
-async def run_provider(latency_seconds: float, log: Path) -> AsyncIterator[str]:
+async def run_provider_subprocess(latency_seconds: float, log: Path) -> AsyncIterator[str]:
     """Run a provider process for the duration of the block, and yield its URL. Requests queue until it has started."""
-    listener, url = listen()
+    listener, url = open_loopback_listener()
     with listener, log.open("ab") as output:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", __name__, str(listener.fileno()), str(latency_seconds)),

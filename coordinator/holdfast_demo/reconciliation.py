@@ -33,7 +33,7 @@ class Status(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class ReconciledOrder:
     """One order, with its entries in both sets of books."""
 
     message: Message
@@ -47,10 +47,10 @@ def reconcile(
     statement: ProviderStatement,
     booked: Iterable[Message],
     keys_in_doubt: Collection[str],
-) -> list[Finding]:
+) -> list[ReconciledOrder]:
     """Return a finding for each order that appears in the messages or in either set of books."""
     ordered = {each.order: replace(each, refund_id=each.order.refund_id) for each in messages}
-    at_provider, in_ledger = _by_order(statement.movements), _by_order(booked)
+    at_provider, in_ledger = _group_by_order(statement.movements), _group_by_order(booked)
     declined = {each.order for each in statement.declined}
     findings = []
     for order in sorted({*ordered, *at_provider, *in_ledger}):
@@ -70,12 +70,14 @@ def reconcile(
             status = Status.NOTHING_TO_REFUND
         else:
             status = Status.LOST
-        findings.append(Finding(message or (provider + ledger)[0], status, provider, ledger))
+        findings.append(
+            ReconciledOrder(message or (provider + ledger)[0], status, provider, ledger)
+        )
     return findings
 
 
 @dataclass(slots=True)
-class Sum:
+class CountAndAmount:
     """A number of entries and their amount in minor units."""
 
     count: int = 0
@@ -88,7 +90,7 @@ class Sum:
 
 
 @dataclass(frozen=True, slots=True)
-class Total:
+class ProviderAndLedgerTotals:
     """The provider and ledger totals for one action and currency.
 
     `in_doubt` sums the entries that the provider has, the ledger lacks, and Holdfast lists as in doubt.
@@ -96,9 +98,9 @@ class Total:
 
     action: str
     currency: str
-    provider: Sum
-    ledger: Sum
-    in_doubt: Sum
+    provider: CountAndAmount
+    ledger: CountAndAmount
+    in_doubt: CountAndAmount
 
     @property
     def unexplained(self) -> int:
@@ -106,13 +108,16 @@ class Total:
         return self.provider.amount - self.ledger.amount - self.in_doubt.amount
 
 
-def compute_totals(findings: Iterable[Finding]) -> list[Total]:
+def compute_totals(findings: Iterable[ReconciledOrder]) -> list[ProviderAndLedgerTotals]:
     """Sum both sets of books by action and currency."""
-    totals: dict[tuple[str, str], Total] = {}
+    totals: dict[tuple[str, str], ProviderAndLedgerTotals] = {}
 
-    def total_of(entry: Message) -> Total:
+    def total_of(entry: Message) -> ProviderAndLedgerTotals:
         group = (entry.action, entry.currency)
-        return totals.setdefault(group, Total(*group, Sum(), Sum(), Sum()))
+        return totals.setdefault(
+            group,
+            ProviderAndLedgerTotals(*group, CountAndAmount(), CountAndAmount(), CountAndAmount()),
+        )
 
     for finding in findings:
         for entry in finding.provider:
@@ -124,7 +129,7 @@ def compute_totals(findings: Iterable[Finding]) -> list[Total]:
     return [totals[group] for group in sorted(totals)]
 
 
-def _by_order(entries: Iterable[Message]) -> dict[Order, list[Message]]:
+def _group_by_order(entries: Iterable[Message]) -> dict[Order, list[Message]]:
     grouped = defaultdict(list)
     for entry in entries:
         grouped[entry.order].append(entry)

@@ -72,7 +72,7 @@ class RecordReader:
         file.seek(0)
         if self._size > FILE_BYTES_MAX:
             raise FileFormatError(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
-        self._columns = tuple(columns)
+        self._last_hold_bind_parameters = tuple(columns)
         self._optional = optional
         head = file.read(_HEAD_BYTES)
         file.seek(0)
@@ -81,7 +81,7 @@ class RecordReader:
         )
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
-        self._header = _find_header(beginning, self._columns, optional)
+        self._header = _find_header(beginning, self._last_hold_bind_parameters, optional)
         first = beginning.lstrip()[:1]
         self.is_typed = not isinstance(self._header, _CsvHeader) and (
             first in ("[", "{") or path.suffix.lower() in _JSON_SUFFIXES
@@ -111,13 +111,13 @@ class RecordReader:
         """Yield every record with the number of its first line, or raise `FileFormatError`."""
         try:
             if isinstance(self._header, _CsvHeader):
-                yield from self._csv_rows(self._header)
+                yield from self._read_csv_records(self._header)
             elif not self.is_typed:
                 raise self._header
             elif self._is_by_line:
-                yield from self._json_lines()
+                yield from self._read_json_lines_records()
             else:
-                yield from self._json_values()
+                yield from self._read_multiline_json_records()
         except UnicodeDecodeError:
             raise FileFormatError(
                 f"is damaged: not all of it is text; {_SAVE_AS_CSV_HINT}"
@@ -125,8 +125,8 @@ class RecordReader:
 
     # -- JSON ----------------------------------------------------------------------------------------------------------
 
-    def _json_lines(self) -> Iterator[tuple[int, Cells]]:
-        pick = itemgetter(*self._columns)
+    def _read_json_lines_records(self) -> Iterator[tuple[int, Cells]]:
+        pick = itemgetter(*self._last_hold_bind_parameters)
         for number, line in _numbered_lines(self._text):
             if len(line) > LINE_CHARS_MAX:
                 yield number, f"longer than {LINE_CHARS_MAX} characters"
@@ -135,7 +135,7 @@ class RecordReader:
                 found = _decode_json(line)
                 # As many keys in the text as in the object means no duplicate or nested keys.
                 if line.count('":') == len(found) and '" ' not in line and "\t" not in line:
-                    yield number, self._append_optional_cell(pick(found), found)
+                    yield number, self._with_optional_json_field(pick(found), found)
                     continue
             except (ValueError, TypeError, KeyError, RecursionError):
                 pass  # the slower parser below reports the reason
@@ -157,30 +157,36 @@ class RecordReader:
         if not isinstance(found, _JsonPairs):
             return "not a JSON object"
         members = dict(found)
-        if len(members) == len(found) and all(map(members.__contains__, self._columns)):
-            return self._append_optional_cell(
-                [members[column] for column in self._columns], members
+        if len(members) == len(found) and all(
+            map(members.__contains__, self._last_hold_bind_parameters)
+        ):
+            return self._with_optional_json_field(
+                [members[column] for column in self._last_hold_bind_parameters], members
             )
         members = {}
         for name, value in found:
-            column = _normalize_column(name)
-            if column in members and column in (*self._columns, self._optional):
+            column = _normalize_column_name(name)
+            if column in members and column in (*self._last_hold_bind_parameters, self._optional):
                 return f"{column}: appears twice"
             members[column] = value
-        return [members.get(column) for column in (*self._columns, self._optional)]
+        return [
+            members.get(column) for column in (*self._last_hold_bind_parameters, self._optional)
+        ]
 
-    def _append_optional_cell(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
+    def _with_optional_json_field(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
         """Append the optional member, under any spelling of its name, to the required cells."""
         if len(members) == len(cells):
             return (*cells, None)
         values = [
-            value for name, value in members.items() if _normalize_column(name) == self._optional
+            value
+            for name, value in members.items()
+            if _normalize_column_name(name) == self._optional
         ]
         if len(values) > 1:
             return f"{self._optional}: appears twice"
         return (*cells, values[0] if values else None)
 
-    def _json_values(self) -> Iterator[tuple[int, Cells]]:
+    def _read_multiline_json_records(self) -> Iterator[tuple[int, Cells]]:
         """Stream the records of a JSON array or of multi-line JSON objects, reading in chunks."""
         scan = json.JSONDecoder(object_pairs_hook=_JsonPairs).raw_decode
         text, place, counted, line = self._text.read(_CHUNK_CHARS), 0, 0, 1
@@ -213,7 +219,7 @@ class RecordReader:
 
     # -- CSV -----------------------------------------------------------------------------------------------------------
 
-    def _csv_rows(self, header: _CsvHeader) -> Iterator[tuple[int, Cells]]:
+    def _read_csv_records(self, header: _CsvHeader) -> Iterator[tuple[int, Cells]]:
         last = [""]
 
         def lines() -> Iterator[str]:
@@ -235,7 +241,7 @@ class RecordReader:
                         if any(picked := pick(cells)):
                             yield number, picked + header.absent
                     elif any(map(str.strip, cells)):
-                        yield number, _fit_to_header(cells, header)
+                        yield number, _fit_row_to_header_width(cells, header)
             except csv.Error:
                 number, several = header.line + read + 1, reader.line_num > read + 1
                 read = reader.line_num
@@ -293,7 +299,7 @@ def _find_header(
             separators = declared[1]
             continue
         for separator in separators:
-            names = [_normalize_column(cell) for cell in _split_csv_line(line, separator)]
+            names = [_normalize_column_name(cell) for cell in _split_csv_line(line, separator)]
             missing = [column for column in columns if column not in names]
             if len(missing) < len(columns) and len(columns) - len(missing) > nearest[0]:
                 nearest = (len(columns) - len(missing), number, missing)
@@ -323,12 +329,12 @@ def _split_csv_line(line: str, separator: str) -> list[str]:
 
 
 @lru_cache(maxsize=256)
-def _normalize_column(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     """Normalize a column name, so that `Payment ID` matches `payment_id`."""
     return _WORD_SEPARATORS.sub("_", spelling.normalize_text(name).casefold())
 
 
-def _fit_to_header(cells: list[str], header: _CsvHeader) -> Cells:
+def _fit_row_to_header_width(cells: list[str], header: _CsvHeader) -> Cells:
     """Fit a CSV row to the header's width, because spreadsheets drop or add trailing empty cells."""
     if any(map(str.strip, cells[header.width :])):
         detail = f"{len(cells)} fields where the header has {header.width}"

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console, RenderableType
 
-    from holdfast_demo.reconciliation import Finding, Sum
+    from holdfast_demo.reconciliation import CountAndAmount, ReconciledOrder
     from holdfast_demo.summary import Summary
 
 LISTED_ORDERS_MAX: Final = 8
@@ -29,15 +29,17 @@ def show_summary(console: Console, summary: Summary) -> None:
     """Print the final report of the demo."""
     sections: dict[str, Iterable[RenderableType]] = {
         "Faults": _render_faults(summary),
-        "Books: amounts in minor units (number of entries)": [_render_books(summary)],
-        "Orders": _render_orders(summary),
-        "Equal partial refunds of one payment, for example": _render_findings(
-            _find_equal_refunds(summary)
+        "Books: amounts in minor units (number of entries)": [
+            _render_provider_ledger_totals(summary)
+        ],
+        "Orders": _render_order_status_counts(summary),
+        "Equal partial refunds of one payment, for example": _render_order_details(
+            _find_refunds_equal_except_id(summary)
         ),
-        "In doubt: blocked until recover succeeds or an operator runs `holdfast resolve`": _render_findings(
+        "In doubt: blocked until recover succeeds or an operator runs `holdfast resolve`": _render_order_details(
             summary.in_doubt
         ),
-        "Violations": _render_findings(summary.violations),
+        "Violations": _render_order_details(summary.violations),
         "Checks": (
             Text(f"kept    {text}", "green") if kept else Text(f"BROKEN  {text}", "bold red")
             for text, kept in summary.checks.items()
@@ -70,8 +72,8 @@ def _render_faults(summary: Summary) -> Iterator[RenderableType]:
         )
 
 
-def _render_books(summary: Summary) -> Table:
-    def cell(entries: Sum) -> str:
+def _render_provider_ledger_totals(summary: Summary) -> Table:
+    def cell(entries: CountAndAmount) -> str:
         return f"{entries.amount} ({entries.count})" if entries.count else "-"
 
     rows = [
@@ -85,7 +87,7 @@ def _render_books(summary: Summary) -> Table:
     return _render_table(("", "provider", "ledger", "in doubt", "unexplained"), rows)
 
 
-def _render_orders(summary: Summary) -> Iterator[RenderableType]:
+def _render_order_status_counts(summary: Summary) -> Iterator[RenderableType]:
     counts = Counter((each.status, each.message.action) for each in summary.findings)
     rows = [(status, counts[status, "collect"], counts[status, "refund"]) for status in Status]
     yield _render_table(("", "collects", "refunds"), [row for row in rows if any(row[1:])])
@@ -94,9 +96,9 @@ def _render_orders(summary: Summary) -> Iterator[RenderableType]:
     yield Text(f"repeated messages answered with the stored result: {summary.state.already_done}")
 
 
-def _find_equal_refunds(summary: Summary) -> list[Finding]:
+def _find_refunds_equal_except_id(summary: Summary) -> list[ReconciledOrder]:
     """Return the first two refunds that differ only in their id, if there are any."""
-    seen: dict[tuple[str, int], Finding] = {}
+    seen: dict[tuple[str, int], ReconciledOrder] = {}
     for each in summary.findings:
         if each.message.action == "refund" and each.status is Status.ONCE:
             first = seen.setdefault((each.message.payment, each.message.amount), each)
@@ -105,7 +107,7 @@ def _find_equal_refunds(summary: Summary) -> list[Finding]:
     return []
 
 
-def _render_findings(findings: Sequence[Finding]) -> Iterator[Text]:
+def _render_order_details(findings: Sequence[ReconciledOrder]) -> Iterator[Text]:
     for each in findings[:LISTED_ORDERS_MAX]:
         message = each.message
         yield Text(

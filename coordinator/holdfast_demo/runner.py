@@ -25,11 +25,11 @@ from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.director import DemoDirector, DemoError, DemoPlan
-from holdfast_demo.display import ProgressDisplay, show_malformed
-from holdfast_demo.messages import MESSAGES_MAX, MessagesError, ParsedMessageFile, read_messages
+from holdfast_demo.display import ProgressDisplay, print_malformed_lines
+from holdfast_demo.messages import MESSAGES_MAX, MessageFileError, ParsedMessageFile, read_messages
 from holdfast_demo.provider import TEST_CUSTOMERS
 from holdfast_demo.provider_client import NoResponse, ProviderClient
-from holdfast_demo.provider_server import run_provider
+from holdfast_demo.provider_server import run_provider_subprocess
 from holdfast_demo.reconciliation import reconcile
 from holdfast_demo.report import show_summary
 from holdfast_demo.sample import SAMPLE_FILE
@@ -87,11 +87,11 @@ def run(
         return 2
     try:
         parsed = _read_with_progress(SAMPLE_FILE if messages is None else messages, err)
-    except MessagesError as error:
+    except MessageFileError as error:
         err.print(str(error), markup=False, soft_wrap=True)
         return 2
     view = ProgressDisplay(out, quiet=json_output)
-    show_malformed(view, parsed)
+    print_malformed_lines(view, parsed)
     if not any(message.action == "collect" for message in parsed.messages):
         found = "no collect" if parsed.messages else "not one usable message"
         err.print(
@@ -210,7 +210,9 @@ async def _run_scenario(
         )
         limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
         async with (
-            run_provider(plan.provider_seconds, directory / "provider.log") as provider_url,
+            run_provider_subprocess(
+                plan.provider_seconds, directory / "provider.log"
+            ) as provider_url,
             LocalCluster(directory / "cluster", settings=limits) as cluster,
         ):
             provider = ProviderClient(provider_url)

@@ -10,7 +10,7 @@ from holdfast_demo.provider import IN_DOUBT_CUSTOMER
 from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:
-    from holdfast_demo.reconciliation import Finding
+    from holdfast_demo.reconciliation import ReconciledOrder
     from holdfast_demo.state import DemoState
 
 
@@ -19,18 +19,18 @@ class Summary:
     """The results of a finished demo run."""
 
     state: DemoState
-    findings: list[Finding]
+    findings: list[ReconciledOrder]
     ledger_balanced: bool
     provider_timeouts: int
     malformed_lines: int
 
     @property
-    def violations(self) -> list[Finding]:
+    def violations(self) -> list[ReconciledOrder]:
         """The orders that were repeated, lost or booked incorrectly."""
         return [each for each in self.findings if each.status.is_violation]
 
     @property
-    def in_doubt(self) -> list[Finding]:
+    def in_doubt(self) -> list[ReconciledOrder]:
         """The orders whose outcome is still in doubt."""
         return [each for each in self.findings if each.status is Status.IN_DOUBT]
 
@@ -107,7 +107,7 @@ class Summary:
         }
 
 
-def _finding_json(finding: Finding) -> dict[str, object]:
+def _finding_json(finding: ReconciledOrder) -> dict[str, object]:
     return {
         "key": finding.message.order.key,
         "status": finding.status.name.lower(),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from holdfast import DAY, AlreadyDone, AsyncClient
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast_demo.handler import Handlers, NotCollected
+from holdfast_demo.handler import Handlers, PaymentNotYetCollected
 from holdfast_ledger import AsyncLedger
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
         try:
             async with hf.lock(f"payments/{payment}/refunds/{refund_id}", wait=5) as grant:
                 if await ledger.payment(payment) is None:
-                    raise NotCollected(f"payment {payment} has not been collected")
+                    raise PaymentNotYetCollected(f"payment {payment} has not been collected")
                 key = idempotency_uuid(payment, f"refund {refund_id}")
                 reference = await provider.refund(
                     payment, refund_id, customer, amount, currency, key

@@ -42,10 +42,10 @@ class Worker:
         self, settings: link.WorkerSettings, client: holdfast.AsyncClient, books: Books, gate: Gate
     ) -> None:
         self._injector = injection.FaultInjector(gate)
-        provider = injection.InstrumentedProvider(
+        provider = injection.FaultInjectingProviderClient(
             settings.provider, settings.provider_timeout_seconds, self._injector
         )
-        ledger = cast("AsyncLedger", injection.InstrumentedLedger(books, self._injector))
+        ledger = cast("AsyncLedger", injection.FaultInjectingLedger(books, self._injector))
         create = (
             unsafe_handler.create_handlers if settings.without_once else handler.create_handlers
         )
@@ -57,7 +57,7 @@ class Worker:
         task = asyncio.create_task(self._handle(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
-        report = DeliveryReport(delivery, *_outcome_of(task, trace))
+        report = DeliveryReport(delivery, *_classify_handler_outcome(task, trace))
         if trace.write is not None:
             try:
                 await trace.write
@@ -76,16 +76,18 @@ class Worker:
         else:
             await self._handlers.refund(message.payment, message.order.refund_id, *terms)
         if self._injector.trace.steps:
-            await self._injector.reach_step(Step.BEFORE_ACK)
+            await self._injector.report_step_and_inject_fault(Step.BEFORE_ACK)
 
 
-def _outcome_of(task: asyncio.Task[None], trace: injection.DeliveryTrace) -> tuple[Outcome, str]:
+def _classify_handler_outcome(
+    task: asyncio.Task[None], trace: injection.DeliveryTrace
+) -> tuple[Outcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
         task.result()
     except Declined as error:
         return Outcome.DECLINED, str(error)
-    except handler.NotCollected as error:
+    except handler.PaymentNotYetCollected as error:
         return Outcome.NOT_COLLECTED, str(error)
     except LookupFailed as error:
         return Outcome.LOOKUP_FAILED, str(error)
@@ -111,7 +113,9 @@ async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> 
                 else FencedBooks(path, on_refused=client.report_late_write)
             )
             with closing(books):
-                worker = Worker(settings, client, books, link.GateClient(gate_socket).request_fault)
+                worker = Worker(
+                    settings, client, books, link.FaultInjectionClient(gate_socket).request_fault
+                )
                 await link.send(writer, {"ready": True})
                 while "end" not in (task := await link.receive(reader)):
                     report = await worker.process(task["delivery"], Message(**task["message"]))

@@ -75,7 +75,7 @@ class WorkerProcess:
         """Wait for the worker to report its next handler step, or raise `link.LinkClosed` if it has exited."""
         return await link.receive(self._gate[0])
 
-    async def resume_step(self, fault: Fault | None = None) -> None:
+    async def continue_or_inject_fault(self, fault: Fault | None = None) -> None:
         """Let the worker continue, or make it fail with `fault`. Raises `link.LinkClosed`."""
         await link.send(self._gate[1], {"fault": fault})
 

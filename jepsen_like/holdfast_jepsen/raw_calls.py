@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.connection.error_responses import error_status
+from holdfast.connection.error_responses import http_status_of_error
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
@@ -49,5 +49,5 @@ async def raw_call(
             return RawResponse(problem.status, msgspec.to_builtins(problem.body()))
     response = await transport.attempt(endpoint, request, seconds=seconds)
     if response.code is not None:
-        return RawResponse(error_status(response), response.body)
+        return RawResponse(http_status_of_error(response), response.body)
     return RawResponse(CALLS[path].status if path in CALLS else 200, response.body)

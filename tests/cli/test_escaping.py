@@ -15,7 +15,7 @@ from holdfast.cli.commands import doctor
 from holdfast.cli.diagnosis import Finding
 from holdfast.cli.formatting import format_lock
 from holdfast.cli.output import print_json, print_line, print_notice
-from holdfast.reading.escaping import escaped, escaped_json
+from holdfast.reading.escaping import escape_unprintable, escape_unprintable_in_json
 from holdfast.results.locks import parse_lock_info
 from holdfast_coordinator import logs
 from holdfast_coordinator.logs import LogSettings
@@ -25,14 +25,14 @@ EVIL = "a\x1b[2J\x9b2J\u202eb\u2028forged\u200b\nline"
 
 @given(text=st.text())
 def test_every_text_becomes_one_printable_line(text: str) -> None:
-    assert escaped(text).isprintable()
+    assert escape_unprintable(text).isprintable()
     document = json.dumps([text], ensure_ascii=False)
-    assert escaped_json(document).isprintable()
-    assert json.loads(escaped_json(document)) == [text]
+    assert escape_unprintable_in_json(document).isprintable()
+    assert json.loads(escape_unprintable_in_json(document)) == [text]
 
 
 def test_what_can_be_read_stays_as_it_is() -> None:
-    assert escaped("größe 支払い/1 'x'") == "größe 支払い/1 'x'"
+    assert escape_unprintable("größe 支払い/1 'x'") == "größe 支払い/1 'x'"
 
 
 def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:

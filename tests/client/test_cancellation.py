@@ -46,7 +46,7 @@ async def contended(
     async def release_soon() -> None:
         for _ in range(25):
             await asyncio.sleep(0)
-        await other._release_manual("k", holder)
+        await other._release_manual_grant_by_key("k", holder)
 
     cluster.releasing = asyncio.create_task(release_soon())  # type: ignore[attr-defined]
 
@@ -132,7 +132,7 @@ async def left_nothing(
     assert len(hf._holds) == 0
     shared = hf._sessions._shared
     assert shared is not None
-    assert shared.ids.retained_count == 0, f"a request stayed unsettled after turn {turn}"
+    assert shared.ids.retained_outcome_count == 0, f"a request stayed unsettled after turn {turn}"
     assert len(hf._sessions) == 1, f"a session stayed behind after turn {turn}"
 
 

@@ -258,7 +258,7 @@ def test_the_end_of_the_process_waits_for_a_client_that_was_just_dropped(
 
     monkeypatch.setattr(core._thread, "join", join)
     assert core.begin_stop()
-    loop_thread._stop_all()
+    loop_thread._close_all_clients_at_exit()
     gate.set()
     assert not core._thread.is_alive()
     assert threaded_cluster.holds == {}

@@ -37,7 +37,7 @@ BAD = {
 def test_what_people_see_is_a_key(key: str) -> None:
     """In any script, and with the joiners that belong into words and emoji."""
     assert invalid_key_reason(key) is None
-    assert requests.acquire(_acquire(key), str, Limits()).keys == (key,)
+    assert requests.parse_acquire_request(_acquire(key), str, Limits()).keys == (key,)
     assert KeyTemplates(lambda order: order, "{order}")((key,), {}) == [key]
 
 
@@ -67,16 +67,18 @@ class TestLooksLikeAnother:
         """From whatever client, alone or among others."""
         for body in (_acquire(key), _acquire(None, ["a", key])):
             with pytest.raises(Problem, match=told):
-                requests.acquire(body, str, Limits())
+                requests.parse_acquire_request(body, str, Limits())
 
     def test_what_is_stored_is_still_reached(self, key: str, told: str) -> None:
         """An older version has granted it: an operator reads, forces and resolves it under the key that it has."""
         del told
-        assert requests.read(bodies.ReadBody(key=key), 100) == requests.ReadOne(key)
+        assert requests.parse_read_locks_request(
+            bodies.ReadLocksBody(key=key), 100
+        ) == requests.SingleLockQuery(key)
         force = bodies.ForceReleaseBody(key=key, reason="r", operator="o")
         assert requests.force_release(force).key == key
-        resolve = bodies.ResolveBody(key=key, token=1, reason="r", operator="o")
-        assert requests.resolve(resolve).key == key
+        resolve = bodies.ResolveClosedKeyBody(key=key, token=1, reason="r", operator="o")
+        assert requests.parse_resolve_request(resolve).key == key
 
 
 def _acquire(key: str | None, keys: list[str] | None = None) -> bodies.AcquireBody:

@@ -19,7 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast.decorator import KeyTemplates
-from holdfast.serialization.digest import PayloadDigest
+from holdfast.serialization.digest import ArgumentHasher
 from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
 
 T = TypeVar("T")
@@ -212,7 +212,7 @@ def test_the_keywords_of_a_partial_count():
 
 
 def digest(function, *args, payload=None, **kwargs):
-    return PayloadDigest(function, payload)(KeyTemplates(function, "k").bind(args, kwargs))
+    return ArgumentHasher(function, payload)(KeyTemplates(function, "k").bind(args, kwargs))
 
 
 def test_the_digest_is_pinned():

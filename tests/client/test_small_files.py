@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.connection.credentials import parse_bearer_token
-from holdfast.reading.small_files import expand_path, strip_secret, variable_bytes
+from holdfast.reading.small_files import env_variable_bytes, expand_path, strip_bom_and_whitespace
 from holdfast.reading.text_encoding import NotText, decode_text
 
 VALUE = "holdfast_0123456789abcdef"
@@ -30,7 +30,7 @@ VALUE = "holdfast_0123456789abcdef"
 )
 def test_a_secret_is_what_its_owner_sees(data: bytes) -> None:
     """A mark, spaces and line ends around it are the editor's."""
-    assert strip_secret(data) == VALUE.encode()
+    assert strip_bom_and_whitespace(data) == VALUE.encode()
     assert parse_bearer_token(data) == VALUE
 
 
@@ -38,8 +38,8 @@ def test_a_secret_is_what_its_owner_sees(data: bytes) -> None:
 def test_random_bytes_are_taken_as_they_are(data: bytes) -> None:
     """`openssl rand 32 > secret` is a secret, too. Only line ends behind it never counted."""
     data = b"\x80" + data + b"\xff"
-    assert strip_secret(data) == data
-    assert strip_secret(data + b"\r\n") == data
+    assert strip_bom_and_whitespace(data) == data
+    assert strip_bom_and_whitespace(data + b"\r\n") == data
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_an_empty_variable_beside_its_file_is_not_set(tmp_path: Path) -> None:
 
 def test_a_variable_of_another_encoding_has_its_bytes() -> None:
     """Python keeps what is not UTF-8 as surrogates."""
-    assert variable_bytes(b"Zo\xeb".decode("utf-8", "surrogateescape")) == b"Zo\xeb"
+    assert env_variable_bytes(b"Zo\xeb".decode("utf-8", "surrogateescape")) == b"Zo\xeb"
 
 
 def test_the_home_folder_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:

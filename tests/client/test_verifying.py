@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.reading.small_files import open_text_file
-from holdfast.table.event_log import GENESIS_HASH, EventLog, Record
+from holdfast.table.event_log import GENESIS_HASH, EventLog, EventRecord
 from holdfast.table.limits import EVENT_BLOCK_RECORDS
 from holdfast.verifying import HASHED_FIELDS, Tampered, verify
 
@@ -38,12 +38,12 @@ def event_log() -> EventLog:
 
 @pytest.fixture
 def lines(event_log: EventLog) -> list[bytes]:
-    return b"".join(export(event_log, "c", 0)).splitlines(keepends=True)
+    return b"".join(export_event_log(event_log, "c", 0)).splitlines(keepends=True)
 
 
 def test_the_members_are_those_of_the_record() -> None:
     """In the order in which the cluster hashes them."""
-    assert tuple(name for name in Record._fields if name != "revision") == HASHED_FIELDS
+    assert tuple(name for name in EventRecord._fields if name != "revision") == HASHED_FIELDS
 
 
 def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog) -> None:
@@ -57,7 +57,7 @@ def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog
 
 def test_a_later_file_continues_an_older_one(lines: list[bytes], event_log: EventLog) -> None:
     """Its first `before` is the hash that the older one ended that block with."""
-    later = verify(b"".join(export(event_log, "c", EVENT_BLOCK_RECORDS)).splitlines())
+    later = verify(b"".join(export_event_log(event_log, "c", EVENT_BLOCK_RECORDS)).splitlines())
     assert later.first_revision == EVENT_BLOCK_RECORDS + 1
     assert later.before == json.loads(lines[1])["hash"]
     assert later.head == verify(lines).head

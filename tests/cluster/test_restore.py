@@ -36,18 +36,18 @@ class Worker:
 
     def __init__(self, http: aiohttp.ClientSession, url: str, ledger: Ledger) -> None:
         self.grants: list[tuple[str, int]] = []
-        self._http, self._url, self._ledger = http, url, ledger
+        self._http, self._url, self._get_or_open_ledger = http, url, ledger
 
     async def collect(self, number: int) -> None:
         key = f"payments/{number}"
         granted = await acquire(self._http, self._url, key)
-        self._ledger.raise_floor(key, granted["fence"])
+        self._get_or_open_ledger.raise_floor(key, granted["fence"])
         self._capture(number, granted["fence"])
         self.grants.append((key, granted["fence"]))
 
     def _capture(self, number: int, fence: int) -> None:
         with contextlib.suppress(Duplicate):
-            self._ledger.capture(
+            self._get_or_open_ledger.capture(
                 f"payments/{number}",
                 payment=f"p-{number}",
                 customer="c",

@@ -76,7 +76,7 @@ def test_the_file_of_the_project_runs_as_it_stands():
     assert loaded.members == {f"n{n}": ("127.0.0.1", 7700 + n) for n in (1, 2, 3)}
     assert loaded.data_dir == ROOT / "data"
     assert loaded.node("n2").data_dir == ROOT / "data" / "n2"
-    assert loaded.timing == config.Timing(100, 400, 800)
+    assert loaded.timing == config.RaftTiming(100, 400, 800)
     assert (loaded.machine_limits, loaded.http_limits) == (Limits(), HttpLimits())
     assert loaded.warnings == ()
     assert not loaded.has_secret
@@ -94,7 +94,7 @@ def test_what_the_files_comments_suggest_is_valid(write):
         text = text.replace(f"# {name}", name)
     loaded = load(write(text), {})
     assert "timing:\n" in text
-    assert (loaded.timing, loaded.http_limits) == (config.Timing(100, 400, 800), HttpLimits())
+    assert (loaded.timing, loaded.http_limits) == (config.RaftTiming(100, 400, 800), HttpLimits())
     assert loaded.machine_limits.quotas == (
         Quota(prefix="reports/", holds=100, waiters=500),
         Quota(owner="nightly-batch", sessions=10),
@@ -154,7 +154,7 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
     """They go to it as text, quotas and all."""
     quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
     limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits
-    given = json.loads(json.dumps(compaction.job_parameters(limits)))
+    given = json.loads(json.dumps(compaction.serialize_limits(limits)))
     assert compaction.parse_limits(given["limits"]) == limits
 
 

@@ -54,7 +54,7 @@ def good() -> dict[str, Any]:
 
 def test_the_page_is_made_from_the_code() -> None:
     """Renew it with `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`."""
-    assert PAGE.read_text() == page.render()
+    assert PAGE.read_text() == page.render_config_reference()
 
 
 def test_the_page_names_the_variables() -> None:
@@ -79,11 +79,11 @@ def test_a_setting_that_nobody_describes_is_noticed(monkeypatch: pytest.MonkeyPa
     with pytest.raises(
         UndocumentedSetting, match=r"timing\.heartbeat_ms: put a docstring below it"
     ):
-        page.render()
+        page.render_config_reference()
     monkeypatch.undo()
     monkeypatch.setitem(SETTINGS, "timing.pace_ms", SETTINGS["timing.heartbeat_ms"])
     with pytest.raises(UndocumentedSetting, match=r"no such setting: timing\.pace_ms"):
-        page.render()
+        page.render_config_reference()
 
 
 def bounded() -> Iterator[tuple[str, ValueRange]]:

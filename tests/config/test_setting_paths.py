@@ -9,8 +9,8 @@ import pytest
 
 from holdfast_coordinator.config.setting_paths import (
     find_setting_line,
+    section_type_at_path,
     setting_names_at,
-    struct_at,
     walk_sections,
 )
 
@@ -64,7 +64,7 @@ def test_defaults_are_those_of_the_struct() -> None:
     ],
 )
 def test_a_path_leads_to_its_struct(where: str, struct: type | None) -> None:
-    assert struct_at(File, where) is struct
+    assert section_type_at_path(File, where) is struct
 
 
 def test_the_names_at_a_path_are_as_they_are_written() -> None:

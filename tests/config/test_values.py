@@ -9,8 +9,8 @@ import pytest
 from holdfast_coordinator.config import ConfigError, load
 from holdfast_coordinator.config.values import (
     AmbiguousInteger,
-    integer_hint,
     mark_ambiguous_integer,
+    suggest_integer_spelling,
 )
 
 TEXT = """\
@@ -159,9 +159,11 @@ def test_only_numbers_with_two_readings_are_ambiguous(
 
 def test_no_advice_is_a_wrong_number() -> None:
     """Half a millisecond and an unknown unit have none."""
-    assert integer_hint("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
-    assert integer_hint("$.timing.heartbeat_ms", "3 ticks") == "; write the number alone"
-    assert integer_hint("$.timing.heartbeat_ms", "soon") == "; write a whole number"
+    assert suggest_integer_spelling("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
+    assert (
+        suggest_integer_spelling("$.timing.heartbeat_ms", "3 ticks") == "; write the number alone"
+    )
+    assert suggest_integer_spelling("$.timing.heartbeat_ms", "soon") == "; write a whole number"
 
 
 # -- the secret ------------------------------------------------------------------------------------------------------------

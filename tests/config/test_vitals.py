@@ -19,8 +19,8 @@ from holdfast_coordinator.node.report import DiskSyncTimes
 from holdfast_coordinator.node.vitals import (
     SYNC_SAMPLES_MAX,
     HealthCollector,
+    summarize_disk_sync_times,
     summarize_settings,
-    sync_times,
 )
 
 ENDS = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
@@ -106,7 +106,7 @@ def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
     assert len(passed_on) == SYNC_SAMPLES_MAX + 50
     assert told.syncs == DiskSyncTimes(SYNC_SAMPLES_MAX, 550_000, 1_040_000, 1_049_000)
     assert (told.stalls, told.certificates) == (7, ())
-    assert sync_times([0.25]) == DiskSyncTimes(1, 250_000, 250_000, 250_000)
+    assert summarize_disk_sync_times([0.25]) == DiskSyncTimes(1, 250_000, 250_000, 250_000)
 
 
 @pytest.mark.parametrize(

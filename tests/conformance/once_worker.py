@@ -83,7 +83,7 @@ def run_blocking(receipts: dict[str, str], **settings: Any) -> None:
                     receipts[key] = handler(key)
 
 
-async def run_async(receipts: dict[str, str], **settings: Any) -> None:
+async def run_coroutine_or_exit(receipts: dict[str, str], **settings: Any) -> None:
     async with holdfast.connect(ADDRESS, **settings) as hf:
         handler = hf.once("{key}", recover=find_charge_async)(collect_async)
         await hf.read_lock(KEYS[0])
@@ -100,7 +100,7 @@ def main() -> None:
     # A worker that gets SIGTERM must free its key without the help of an expiry.
     ttl = PATIENCE_SECONDS if KEYS[0].endswith("SIGTERM") else TTL_SECONDS
     if STYLE == "async":
-        asyncio.run(run_async(receipts, ttl=ttl, timeout=PATIENCE_SECONDS))
+        asyncio.run(run_coroutine_or_exit(receipts, ttl=ttl, timeout=PATIENCE_SECONDS))
     else:
         run_blocking(receipts, ttl=ttl, timeout=PATIENCE_SECONDS)
     say(json.dumps(receipts))

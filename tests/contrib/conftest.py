@@ -15,7 +15,7 @@ from django.conf import settings
 
 import holdfast
 from holdfast.stores.memory.store import get_memory_node
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -77,7 +77,7 @@ class Locks:
         with self.client() as client:
             return bool(client.read_lock(key).holders)
 
-    def last_hold(self, key: str) -> tuple[bool, str | None]:
+    def decode_last_hold(self, key: str) -> tuple[bool, str | None]:
         """Return whether the last hold failed, and the checkpoint that it left, as the next holder sees them."""
         with self.client() as client, client.lock(key) as grant:
             assert grant.previous is not None
@@ -98,7 +98,7 @@ def module_locks() -> Locks:
 @pytest.fixture
 def unreachable() -> Iterator[str]:
     """Return the address of a port that this test owns and that refuses connections."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", port))
         yield f"http://127.0.0.1:{port}"

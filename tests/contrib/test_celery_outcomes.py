@@ -205,7 +205,7 @@ def test_a_failed_body_keeps_its_checkpoint(
     payments.define(*(LockedTask, layer(around))[::order])
     payments.body.side_effect = body
     payments.deliver()
-    assert locks.last_hold(KEY) == (True, "half")
+    assert locks.decode_last_hold(KEY) == (True, "half")
 
 
 @both_classes

@@ -256,7 +256,7 @@ def test_a_second_base_commits_inside_the_lock(
         type("Command", (LockedCommand, Atomic)[::order], {"lock": KEY, "handle": handle})()
     )
     assert held == [True]
-    assert locks.last_hold(KEY) == ((True, "half") if fails else (False, None))
+    assert locks.decode_last_hold(KEY) == ((True, "half") if fails else (False, None))
     assert "atomic()" not in caplog.text
 
 
@@ -265,7 +265,7 @@ def test_the_exit_status_decides_whether_the_hold_failed(locks: Locks, status: i
     """`sys.exit(0)` is a clean end."""
     with pytest.raises(SystemExit):
         call_command(command(lambda *_, **__: sys.exit(status)))
-    assert locks.last_hold(KEY) == (status != 0, None)
+    assert locks.decode_last_hold(KEY) == (status != 0, None)
 
 
 def test_a_commit_after_the_release_is_reported(caplog: pytest.LogCaptureFixture) -> None:

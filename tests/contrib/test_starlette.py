@@ -254,7 +254,7 @@ async def test_the_next_leader_sees_failed_work(locks: Locks, error: type[BaseEx
     assert second.previous_checkpoint is not None
     assert (second.previous.failed, second.previous_checkpoint.value) == (True, "half")
     assert leader.cancelled()
-    assert await asyncio.to_thread(locks.last_hold, KEY) == (False, None)
+    assert await asyncio.to_thread(locks.decode_last_hold, KEY) == (False, None)
 
 
 async def test_a_done_key_ends_the_campaign(locks: Locks) -> None:
@@ -309,4 +309,4 @@ async def test_work_that_outlives_the_shutdown_keeps_the_lock(
     finish.set()
     with pytest.raises(asyncio.CancelledError):
         await leader
-    assert await asyncio.to_thread(locks.last_hold, KEY) == (True, None)
+    assert await asyncio.to_thread(locks.decode_last_hold, KEY) == (True, None)

@@ -37,7 +37,7 @@ def test_a_message_that_is_not_acked_in_time_goes_to_another_first(queue: Messag
     """time 0: taken and kept; time 5: visible again, before what has never been out; the old delivery's ack means nothing."""
     old = queue.take("frozen", 0.0)
     assert old is not None
-    assert queue.next_change_at() == 5.0
+    assert queue.next_timer_expiry() == 5.0
     again = queue.take("other", 5.0)
     assert again is not None
     assert (again.index, again.attempt) == (old.index, 2)
@@ -64,7 +64,7 @@ def test_a_message_given_back_rests_for_a_while(queue: MessageQueue) -> None:
     assert queue.nack(first.number, 1.0, 0.5)
     assert not queue.nack(first.number, 1.0, 0.5)
     assert queue.take("w", 1.4) is None
-    assert queue.next_change_at() == 1.5
+    assert queue.next_timer_expiry() == 1.5
     again = queue.take("w", 1.5)
     assert again is not None
     assert again.index == first.index
@@ -95,15 +95,15 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
 def test_it_knows_what_is_still_asked_for() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
-    assert queue.count_unsettled(message(1).order) == 2
-    assert queue.has_work_besides("customers/other")
+    assert queue.count_unsettled_for_order(message(1).order) == 2
+    assert queue.has_unsettled_for_other_keys("customers/other")
     for _ in range(2):
         delivery = queue.take("w", 0.0)
         assert delivery is not None
         queue.ack(delivery.number, 0.0)
-    assert queue.count_unsettled(message(1).order) == 0
-    assert not queue.has_work_besides("customers/other")
-    assert queue.has_work_besides(None)
+    assert queue.count_unsettled_for_order(message(1).order) == 0
+    assert not queue.has_unsettled_for_other_keys("customers/other")
+    assert queue.has_unsettled_for_other_keys(None)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 12))

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast_demo import messages as module
-from holdfast_demo.messages import MalformedLine, Message, MessagesError, read_messages
-from holdfast_demo.sample import SAMPLE_FILE, as_text
+from holdfast_demo.messages import MalformedLine, Message, MessageFileError, read_messages
+from holdfast_demo.sample import SAMPLE_FILE, sample_as_json_lines
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -232,7 +232,7 @@ def test_a_file_that_cannot_be_what_its_owner_meant_is_refused(
     """With the line, the value and what to do. To go on would charge the wrong amount, or skip a payment as a duplicate."""
     path = tmp_path / "m.csv"
     path.write_bytes(data)
-    with pytest.raises(MessagesError, match=words):
+    with pytest.raises(MessageFileError, match=words):
         read_messages(path)
 
 
@@ -247,7 +247,7 @@ def test_ids_that_only_look_like_numbers_are_left_alone(tmp_path: Path) -> None:
 def test_conflicts_are_counted_and_the_first_are_told(tmp_path: Path) -> None:
     path = tmp_path / "m.csv"
     path.write_bytes(rows(*(f"p{n % 10},a,collect,{n + 1},EUR" for n in range(30))))
-    with pytest.raises(MessagesError) as refused:
+    with pytest.raises(MessageFileError) as refused:
         read_messages(path)
     lines = str(refused.value).splitlines()
     assert [line.rpartition("line ")[0].count("line 1") for line in lines[:3]] == [1, 1, 1]
@@ -268,7 +268,7 @@ def test_somebody_who_waits_is_told_how_far_it_is(
 def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
     """Without column names nothing can be told apart, so nothing is guessed."""
     path = write(tmp_path / "m.csv", b"p-1,1234,collect,5,EUR")
-    with pytest.raises(MessagesError, match="line 1: the header lacks payment_id, customer"):
+    with pytest.raises(MessageFileError, match="line 1: the header lacks payment_id, customer"):
         read_messages(path)
 
 
@@ -279,7 +279,7 @@ def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
         (b"[1]", "not a JSON object"),
         (b"[" * 5000, "not a JSON object"),
         (b"\xff\xfe", "not UTF-8"),
-        (b'"' + b"x" * 9000 + b'"', "longer than 8192 bytes"),
+        (b'"' + b"x" * 9000 + b'"', "longer than 8192 characters"),
         ({key: GOOD[key] for key in GOOD if key != "amount"}, "amount: missing"),
         (GOOD | {"amount": "5"}, "amount: an integer"),
         (GOOD | {"amount": True}, "amount: an integer"),
@@ -317,16 +317,16 @@ def test_all_malformed_lines_are_counted_and_some_are_kept(tmp_path: Path) -> No
 
 def test_what_cannot_be_read_is_refused_with_its_name(tmp_path: Path) -> None:
     """No such file, a folder, too many messages: one sentence that names the file."""
-    with pytest.raises(MessagesError, match=r"none\.jsonl: No such file"):
+    with pytest.raises(MessageFileError, match=r"none\.jsonl: No such file"):
         read_messages(tmp_path / "none.jsonl")
-    with pytest.raises(MessagesError, match="Is a directory"):
+    with pytest.raises(MessageFileError, match="Is a directory"):
         read_messages(tmp_path)
 
 
 def test_too_many_messages_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The queue of the demo has a bound, and says so."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
-    with pytest.raises(MessagesError, match="more than 2 messages"):
+    with pytest.raises(MessageFileError, match="more than 2 messages"):
         read_messages(write(tmp_path / "m.jsonl", GOOD, GOOD, GOOD))
 
 
@@ -336,7 +336,7 @@ def test_a_file_far_beyond_the_bound_is_refused_before_it_is_read(
     """Its lines are counted first: nobody waits for a verdict on messages that are not taken."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
     monkeypatch.setattr(module, "_MessageValidator", None)
-    with pytest.raises(MessagesError, match="more than 2 messages"):
+    with pytest.raises(MessageFileError, match="more than 2 messages"):
         read_messages(write(tmp_path / "m.jsonl", *[GOOD] * 30))
 
 
@@ -349,7 +349,7 @@ def test_no_bytes_crash_the_reader(
     path.write_bytes(b"payment_id,customer,action,amount,currency\n" * (name == "m.csv") + raw)
     try:
         intake = read_messages(path)
-    except MessagesError:
+    except MessageFileError:
         return
     assert len(intake.malformed) == min(intake.malformed_count, 20)
 
@@ -374,13 +374,13 @@ def test_refund_ids_distinguish_refunds(tmp_path: Path, form: str, column: str) 
 @pytest.mark.parametrize("refund_id", [None, "r1"])
 def test_one_refund_cannot_have_two_amounts(tmp_path: Path, refund_id: str | None) -> None:
     refund = GOOD | {"action": "refund", "refund_id": refund_id}
-    with pytest.raises(MessagesError, match=r"line 3.*need different values of refund_id"):
+    with pytest.raises(MessageFileError, match=r"line 3.*need different values of refund_id"):
         read_messages(write(tmp_path / "m.jsonl", GOOD, refund, refund | {"amount": 5}))
 
 
 def test_the_sample_is_what_the_generator_gives() -> None:
     """The committed file and the committed generator never drift apart."""
-    assert SAMPLE_FILE.read_text() == as_text()
+    assert SAMPLE_FILE.read_text() == sample_as_json_lines()
 
 
 def test_the_sample_has_what_the_demo_is_about() -> None:

@@ -44,7 +44,7 @@ class Shop:
 async def shop(tmp_path, monkeypatch):
     monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 0.0)
     simulated = provider.Provider()
-    listener, url = provider_server.listen()
+    listener, url = provider_server.open_loopback_listener()
     with listener, closing(FencedBooks(tmp_path / "books.db")) as books:
         async with (
             provider_server.serve(simulated, listener, 0.0),

@@ -36,13 +36,13 @@ from holdfast_coordinator.node.types import (
     AdminRefused,
     ClusterStatus,
     NodeStatus,
-    PayloadReader,
+    SnapshotPayloadReader,
     StorageStatus,
     Unknown,
 )
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotHeader,
-    describe_snapshot,
+    compute_snapshot_info,
     encode_header,
 )
 
@@ -233,12 +233,12 @@ class FakeNode:
             raise self.admin_refusal
         return 7
 
-    async def open_backup(self) -> tuple[bytes, PayloadReader]:
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         if self.admin_refusal is not None:
             raise self.admin_refusal
         payload = self.machine.snapshot()
         head = encode_header(
-            SnapshotHeader(describe_snapshot(3, 2, payload), "test", installed=False)
+            SnapshotHeader(compute_snapshot_info(3, 2, payload), "test", installed=False)
         )
         return head, BytesReader(payload)
 

@@ -21,7 +21,7 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 from holdfast import wire
 from holdfast.protocol import bodies
 from holdfast.reading.spelling import find_invisible_character
-from holdfast.table import ClosedBy, Ended, Limits, Record
+from holdfast.table import ClosedBy, Ended, EventRecord, Limits
 from holdfast.table.event_log import Kind
 from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
 from holdfast_coordinator.http import create_app, read_openapi_document, start_http
@@ -59,24 +59,24 @@ async def test_every_route_is_described_and_every_description_is_a_route(node):
 @pytest.mark.parametrize(
     ("schema", "struct"),
     [
-        ("OpenRequest", bodies.OpenBody),
+        ("OpenRequest", bodies.OpenSessionBody),
         ("SessionRequest", bodies.SessionBody),
         ("AcquireRequest", bodies.AcquireBody),
-        ("Attempt", bodies.AttemptBody),
+        ("Attempt", bodies.OnceAttemptBody),
         ("ReleaseRequest", bodies.ReleaseBody),
         ("CompleteRequest", bodies.CompleteBody),
         ("CheckpointRequest", bodies.CheckpointBody),
         ("ForceReleaseRequest", bodies.ForceReleaseBody),
-        ("ResolveRequest", bodies.ResolveBody),
-        ("LateWriteRequest", bodies.LateWriteBody),
+        ("ResolveRequest", bodies.ResolveClosedKeyBody),
+        ("LateWriteRequest", bodies.StaleWriteReportBody),
         ("ExplainRequest", bodies.ExplainBody),
-        ("ReadClosedRequest", bodies.ClosedReadBody),
+        ("ReadClosedRequest", bodies.ListClosedKeysBody),
         ("ReadHistoryRequest", bodies.HistoryBody),
         ("CancelRequest", bodies.CancelBody),
-        ("ReadRequest", bodies.ReadBody),
-        ("ReplaceRequest", bodies.ReplaceBody),
-        ("ReadTopRequest", bodies.TopBody),
-        ("ReadSessionsRequest", bodies.SessionsBody),
+        ("ReadRequest", bodies.ReadLocksBody),
+        ("ReplaceRequest", bodies.ReplaceDataDirectoryBody),
+        ("ReadTopRequest", bodies.TopLocksBody),
+        ("ReadSessionsRequest", bodies.ListSessionsBody),
         ("StepDownRequest", bodies.StepDownBody),
     ],
 )
@@ -132,7 +132,7 @@ def test_the_vocabulary_described_is_the_machines():
     assert set(SCHEMAS["Record"]["properties"]["kind"]["enum"]) == set(get_args(Kind))
     assert list(SCHEMAS["Record"]["properties"]) == [
         *("revision", "kind", "cluster_ms", "wall_ms", "token", "keys"),
-        *Record._fields[6:],
+        *EventRecord._fields[6:],
     ]
     assert set(SCHEMAS["Event"]["properties"]["event"]["enum"]) == {*get_args(Kind), "at", "gone"}
 

@@ -37,17 +37,17 @@ fuzz = settings(max_examples=150, deadline=None, suppress_health_check=list(Heal
 
 LIMITS = Limits()
 READS: dict[type[msgspec.Struct], Callable[[Any], Any]] = {
-    bodies.ReplaceBody: lambda body: None,
+    bodies.ReplaceDataDirectoryBody: lambda body: None,
     bodies.AddMemberBody: lambda body: None,
     bodies.RemoveMemberBody: lambda body: None,
-    bodies.ReadBody: lambda body: requests.read(body, 1_000),
-    bodies.ExplainBody: requests.explain,
-    bodies.LateWriteBody: requests.validate_late_write,
-    bodies.ClosedReadBody: lambda body: requests.read_closed(body, 1_000),
-    bodies.HistoryBody: lambda body: requests.read_history(body, 1_000),
-    bodies.TopBody: lambda body: requests.read_top(body, 1_000),
-    bodies.SessionsBody: lambda body: requests.read_sessions(body, 1_000),
-    bodies.StepDownBody: requests.step_down,
+    bodies.ReadLocksBody: lambda body: requests.parse_read_locks_request(body, 1_000),
+    bodies.ExplainBody: requests.parse_explain_request,
+    bodies.StaleWriteReportBody: requests.validate_stale_write_report,
+    bodies.ListClosedKeysBody: lambda body: requests.parse_closed_keys_request(body, 1_000),
+    bodies.HistoryBody: lambda body: requests.parse_history_request(body, 1_000),
+    bodies.TopLocksBody: lambda body: requests.parse_top_locks_request(body, 1_000),
+    bodies.ListSessionsBody: lambda body: requests.parse_sessions_request(body, 1_000),
+    bodies.StepDownBody: requests.parse_step_down_request,
 }
 """What becomes of a body that changes no lock. The others stand in `CALLS`."""
 TO_REQUESTS: dict[str, tuple[type[msgspec.Struct], Callable[[Any], Any]]] = {
@@ -57,8 +57,8 @@ TO_REQUESTS: dict[str, tuple[type[msgspec.Struct], Callable[[Any], Any]]] = {
     },
     **{body.__name__: (body, read) for body, read in READS.items()},
     "attempt": (
-        bodies.AttemptBody,
-        lambda attempt: requests.acquire(
+        bodies.OnceAttemptBody,
+        lambda attempt: requests.parse_acquire_request(
             bodies.AcquireBody(key="k", ttl_ms=1_000, attempt=attempt), lambda: "s" * 32, LIMITS
         ),
     ),
@@ -185,12 +185,12 @@ def test_any_query(raw: str) -> None:
     for read in (
         queries.parse_locks_query,
         queries.parse_token_check_query,
-        queries.parse_closed_query,
+        queries.parse_closed_keys_query,
         queries.parse_history_query,
     ):
         status = 400
         try:
-            values = queries.parse(
+            values = queries.parse_query_string(
                 raw,
                 queries.LOCKS_PARAMETERS
                 | queries.CHECK_PARAMETERS

@@ -6,7 +6,7 @@ import argparse
 
 import pytest
 
-from holdfast.table import Record
+from holdfast.table import EventRecord
 from holdfast_jepsen.checker import closures
 from holdfast_jepsen.history import History, Operation
 from holdfast_jepsen.mutation import branches
@@ -14,16 +14,16 @@ from holdfast_jepsen.mutation import branches
 K = ("k",)
 
 
-def granted(revision: int, token: int, at_ms: int = 0) -> Record:
-    return Record(revision, "granted", at_ms, 0, token, K)
+def granted(revision: int, token: int, at_ms: int = 0) -> EventRecord:
+    return EventRecord(revision, "granted", at_ms, 0, token, K)
 
 
-def ended(revision: int, token: int, how: str, at_ms: int = 0) -> Record:
-    return Record(revision, "ended", at_ms, 0, token, K, ended=how)
+def ended(revision: int, token: int, how: str, at_ms: int = 0) -> EventRecord:
+    return EventRecord(revision, "ended", at_ms, 0, token, K, ended=how)
 
 
-def resolved(revision: int, token: int) -> Record:
-    return Record(revision, "resolved", 0, 0, token, K)
+def resolved(revision: int, token: int) -> EventRecord:
+    return EventRecord(revision, "resolved", 0, 0, token, K)
 
 
 REFUSE = Operation("c1", "acquire", K, "s1", 0, token=1, on_unclean="refuse")
@@ -47,7 +47,7 @@ FORGOTTEN = Operation("c2", "acquire", K, "s2", 0, token=2, require_clean=True, 
     ],
 )
 def test_what_is_asked_for_an_unclean_end_is_done(
-    asked: Operation, then: list[Record], is_wrong: bool
+    asked: Operation, then: list[EventRecord], is_wrong: bool
 ) -> None:
     """Where the story is whole."""
     story = {each.revision: each for each in [granted(1, 1), *then]}

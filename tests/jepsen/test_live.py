@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 from live_runs import live
 
-from holdfast.table import Record
+from holdfast.table import EventRecord
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.faults.plan import Fault
 from holdfast_jepsen.history import Belief, History, Lease, Operation
@@ -366,12 +366,14 @@ def test_an_end_that_watchers_were_not_told_is_found() -> None:
     ]
 
 
-def story_of(tokens: range) -> dict[int, Record]:
+def story_of(tokens: range) -> dict[int, EventRecord]:
     """Of the busy history: each granted, and ended by its release."""
     told = {}
     for token in tokens:
-        told[2 * token] = Record(2 * token, "granted", 0, 0, token, ("k",))
-        told[2 * token + 1] = Record(2 * token + 1, "ended", 0, 0, token, ("k",), ended="released")
+        told[2 * token] = EventRecord(2 * token, "granted", 0, 0, token, ("k",))
+        told[2 * token + 1] = EventRecord(
+            2 * token + 1, "ended", 0, 0, token, ("k",), ended="released"
+        )
     return told
 
 

@@ -205,7 +205,7 @@ def test_a_mutant_that_breaks_says_why() -> None:
 def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
     wanted = {
-        "if occupant is not None and (is_joinable(occupant, terms)):": "client/holdfast/table/table.py",
+        "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
         "_checkpoints_of(checkpoints, keys) if True else (),": "client/holdfast/table/table.py",
     }
     mutants = {}

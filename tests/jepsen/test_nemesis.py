@@ -183,13 +183,13 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
     if is_synced:
         file.sync()
         disk.directory(path).sync()
-    disk = disk.after_kill()
+    disk = disk.copy_after_process_kill()
     assert disks.decay(disk, Rng(1, "decay"), truncate=True)
     left = disk.contents(path, "a")
     assert b"whole".startswith(left)
     assert left != b"whole"
     if is_synced:
-        assert disk.after_power_cut().contents(path, "a") == left
+        assert disk.copy_after_power_cut().contents(path, "a") == left
 
 
 def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:

@@ -80,7 +80,7 @@ def test_it_loses_what_the_disk_in_memory_loses(
         take(real, step)
         take(model, step)
         assert contents(real) == contents(model)
-    left = memory.after_power_cut().directory(path)
+    left = memory.copy_after_power_cut().directory(path)
     real.close()
     assert contents(VolatileDisk().directory(path)) == contents(left)
     shutil.rmtree(path.parent)

@@ -12,7 +12,7 @@ from holdfast.errors import LockLost, LossCode
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast.table import top as product_top
 from holdfast.table import views as product_views
-from holdfast.table.scanning import IN_USE, Scan
+from holdfast.table.scanning import IN_USE, KeyPageScan
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.checker import shown
 from holdfast_jepsen.sim import run as runs
@@ -44,13 +44,13 @@ def test_what_is_shown_rightly_is_right(machine: Machine) -> None:
 
 
 def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) -> None:
-    scan = Scan(IN_USE, ("",), None, 100)
+    scan = KeyPageScan(IN_USE, ("",), None, 100)
     while not scan.step(machine.state):
         pass
     assert shown.wrong_page(machine.state, scan, None) is None
     scan.keys.remove("k1")
     assert "k1" in (shown.wrong_page(machine.state, scan, None) or "")
-    with mock.patch.object(product_top.TopSessions, "_names", return_value=iter(())):
+    with mock.patch.object(product_top.TopSessionsSearch, "_names", return_value=iter(())):
         [wrong] = shown.wrong_top(machine.state, 10, 10)
     assert wrong.startswith("the first sessions")
 

@@ -13,7 +13,7 @@ from live_runs import live
 import holdfast
 from holdfast import wire
 from holdfast.extras import install_command
-from holdfast.stores.address import parse_store
+from holdfast.stores.address import parse_store_address
 from holdfast_jepsen.checker import linearizability, orders
 from holdfast_jepsen.faults.plan import Fault
 from holdfast_jepsen.history import Belief, History, Operation
@@ -113,7 +113,10 @@ async def test_what_is_not_installed_is_told_with_how_to_install_it(
 
 def test_a_store_is_held_to_the_order_of_tokens_that_it_promises() -> None:
     """Redis promises one until it loses data, PostgreSQL for ever."""
-    redis, postgres = parse_store("redis://host"), parse_store("postgresql://host/name")
+    redis, postgres = (
+        parse_store_address("redis://host"),
+        parse_store_address("postgresql://host/name"),
+    )
     assert redis is not None
     assert postgres is not None
     assert stores.Store(redis, "").tokens_rise

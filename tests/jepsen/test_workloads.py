@@ -63,7 +63,7 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Planted: what only reads is answered from the table as applied at this node, however old that is."""
-    monkeypatch.setattr(KeyspaceView, "has_read", False)
+    monkeypatch.setattr(KeyspaceView, "has_read_lock_table", False)
     variant = Variant(workload=REDIS_PORT, kinds=("isolate-leader",))
     verdicts = (run(seed, variant=variant, fault_seconds=8.0).verdict for seed in range(5))
     assert "invalid" in verdicts

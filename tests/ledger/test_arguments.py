@@ -47,10 +47,12 @@ def test_a_uuid_and_its_text_are_the_same_id(ledger: Ledger) -> None:
     """In writes and in reads."""
     payment, customer, refund = (UUID(int=0xABC + number) for number in range(3))
     order = ORDER | {"payment": payment, "customer": customer, "fence": 1}
-    as_text = order | {"payment": str(payment), "customer": str(customer)}
+    sample_as_json_lines = order | {"payment": str(payment), "customer": str(customer)}
     assert ledger.capture("k", **order) == ledger.payment(payment) == ledger.payment(str(payment))
     booked = ledger.refund("k", **order, refund_id=refund)
-    assert ledger.refund("k", **as_text, refund_id=str(refund), exist_ok=True) == booked
+    assert (
+        ledger.refund("k", **sample_as_json_lines, refund_id=str(refund), exist_ok=True) == booked
+    )
     assert ledger.payment(payment, REFUND, refund_id=refund) == booked
     assert (ledger.refunds(payment), ledger.refundable(payment)) == ((booked,), 0)
 

@@ -24,7 +24,7 @@ async def test_it_is_opened_and_closed_by_its_block(target: str) -> None:
             await ledger.capture(KEY, **ORDER, fence=9)
         with pytest.raises(Stale):
             await ledger.raise_floor(KEY, 6)
-        opened = ledger._ledger()
+        opened = ledger._get_or_open_ledger()
     assert opened._database.engine.pool.checkedin() == 0  # type: ignore[attr-defined]
     assert [each.fence for each in refused] == [6]
 

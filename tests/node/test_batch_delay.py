@@ -46,7 +46,7 @@ async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
 
 async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
     batch_delay = leader.batch_delay
-    batch_delay.record_responses(outcomes(MANY))
+    batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert batch_delay.should_delay(1, AN_HOUR_NS)
     assert batch_delay.should_delay(MANY - 1, AN_HOUR_NS)
     assert not batch_delay.should_delay(MANY, AN_HOUR_NS)
@@ -55,14 +55,14 @@ async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
 
 
 async def test_an_entry_that_is_worth_it_waits_for_nobody(leader: Leader) -> None:
-    leader.batch_delay.record_responses(outcomes(4 * BATCH_TARGET_OPERATIONS))
+    leader.batch_delay.expect_follow_up_requests(outcomes(4 * BATCH_TARGET_OPERATIONS))
     assert leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS - 1, AN_HOUR_NS)
     assert not leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS, AN_HOUR_NS)
 
 
 async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> None:
     batch_delay = leader.batch_delay
-    batch_delay.record_responses(outcomes(MANY))
+    batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert batch_delay.should_delay(1, 1_000_000)
     await asyncio.wait_for(leader.looked.wait(), 60)
     assert not batch_delay.should_delay(1, 1_000_000)
@@ -72,7 +72,7 @@ async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> 
 
 async def test_those_who_are_late_are_expected_if_most_came(leader: Leader) -> None:
     batch_delay = leader.batch_delay
-    batch_delay.record_responses(outcomes(MANY))
+    batch_delay.expect_follow_up_requests(outcomes(MANY))
     batch_delay.on_entry_appended(MANY - EXPECTED_CALLERS_MIN)
     assert batch_delay.should_delay(EXPECTED_CALLERS_MIN - 1, AN_HOUR_NS)
     assert not batch_delay.should_delay(EXPECTED_CALLERS_MIN, AN_HOUR_NS)
@@ -83,9 +83,9 @@ async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None
     batch_delay = leader.batch_delay
     waited = []
     for _ in range(6):
-        batch_delay.record_responses(outcomes(MANY - 1))
+        batch_delay.expect_follow_up_requests(outcomes(MANY - 1))
         if not waited:
-            batch_delay.record_responses(outcomes(EXPECTED_CALLERS_MIN))
+            batch_delay.expect_follow_up_requests(outcomes(EXPECTED_CALLERS_MIN))
         leader.looked.clear()
         waited.append(batch_delay.should_delay(MANY - 1, 1_000_000))
         if waited[-1]:
@@ -97,20 +97,20 @@ async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None
 async def test_few_never_wait(leader: Leader) -> None:
     """However many entries answer one or two of them."""
     for _ in range(MANY):
-        leader.batch_delay.record_responses(outcomes(EXPECTED_CALLERS_MIN - 1))
+        leader.batch_delay.expect_follow_up_requests(outcomes(EXPECTED_CALLERS_MIN - 1))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
 @pytest.mark.parametrize("outcome", [Renewed(1_000), Queued(1)])
 async def test_who_waits_for_no_answer_is_not_expected(leader: Leader, outcome: Outcome) -> None:
     """Renewals come when they are due, and a waiter does not ask again."""
-    leader.batch_delay.record_responses(outcomes(MANY, outcome))
+    leader.batch_delay.expect_follow_up_requests(outcomes(MANY, outcome))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
 async def test_after_a_pause_nobody_is_expected() -> None:
     batch_delay = Leader().batch_delay
-    batch_delay.record_responses(outcomes(MANY))
+    batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.should_delay(1, NEXT_REQUEST_WINDOW_NS + 1)
     assert not batch_delay.should_delay(1, 1)
 
@@ -120,11 +120,11 @@ async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
     batcher = Batcher(lambda: now_ns, wake=leader.looked.set)
 
     def entry() -> int | None:
-        data = batcher.next_entry(1, last_index=1, commit_index=1, has_deadlines=False)
+        data = batcher.build_next_entry_if_due(1, last_index=1, commit_index=1, has_deadlines=False)
         return None if data is None else len(decode_entry(data).operations)
 
     batcher.begin_term(1)
-    batcher.batch_delay.record_responses(outcomes(MANY))
+    batcher.batch_delay.expect_follow_up_requests(outcomes(MANY))
     now_ns = AN_HOUR_NS
     barriers = [encode_operation(Barrier())] * (MANY // 2)
     batcher.enqueue("n1", 1, 1, barriers)
@@ -137,6 +137,6 @@ async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
 
 async def test_a_new_term_waits_for_nobody(leader: Leader) -> None:
     batcher = Batcher(lambda: AN_HOUR_NS, wake=leader.looked.set)
-    batcher.batch_delay.record_responses(outcomes(MANY))
+    batcher.batch_delay.expect_follow_up_requests(outcomes(MANY))
     batcher.begin_term(2)
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)

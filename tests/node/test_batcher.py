@@ -34,7 +34,7 @@ class Clock:
 def cut(
     batcher: Batcher, *, last: int = 0, commit: int = 0, deadlines: bool = False
 ) -> Entry | None:
-    data = batcher.next_entry(
+    data = batcher.build_next_entry_if_due(
         batcher.term, last_index=last, commit_index=commit, has_deadlines=deadlines
     )
     return None if data is None else decode_entry(data)
@@ -191,7 +191,9 @@ def test_an_entry_stays_within_what_the_engine_takes_however_large_the_operation
     batcher.enqueue("n1", 1, 1, [encode_operation(Acquire(keys, "s" * 32, ttl_ms=1_000))] * 100)
     taken: list[int] = []
     while (
-        data := batcher.next_entry(1, last_index=0, commit_index=0, has_deadlines=False)
+        data := batcher.build_next_entry_if_due(
+            1, last_index=0, commit_index=0, has_deadlines=False
+        )
     ) is not None:
         assert len(data) <= ENTRY_BYTES_MAX
         taken += sequences(decode_entry(data))
@@ -207,6 +209,6 @@ def test_the_largest_operation_that_a_configuration_may_allow_fits_into_an_entry
         keys, "s" * 64, 1, 1, request_id="\U0001f512" * 128, owner="o" * 256, context="c" * 128
     )
     batcher.enqueue("n" * 63, 2**53, 1, [encode_operation(largest)])
-    data = batcher.next_entry(1, last_index=0, commit_index=0, has_deadlines=False)
+    data = batcher.build_next_entry_if_due(1, last_index=0, commit_index=0, has_deadlines=False)
     assert data is not None
     assert len(data) <= ENTRY_BYTES_MAX < ENGINE_CONFIG.max_entry_bytes

@@ -69,7 +69,9 @@ class Node:
 
     def entry(self, term: int) -> list[tuple[str, int, int]]:
         """Node, boot and sequence of what the next one contains."""
-        data = self.batcher.next_entry(term, last_index=0, commit_index=0, has_deadlines=False)
+        data = self.batcher.build_next_entry_if_due(
+            term, last_index=0, commit_index=0, has_deadlines=False
+        )
         if data is None:
             return []
         return [(each.node, each.boot, each.sequence) for each, _ in decode_entry(data).operations]
@@ -99,7 +101,7 @@ async def test_what_is_submitted_in_one_turn_travels_together() -> None:
 async def test_a_leader_takes_its_own_into_its_next_entry() -> None:
     """Nothing is sent; the engine asks for the entry by itself."""
     node = Node("n1")
-    node.forwarding.begin_leading(1)
+    node.forwarding.reset_batcher_if_new_leader(1)
     node.admit(Barrier(), Barrier())
     node.forwarding.schedule()
     assert node.line.woken == 1
@@ -118,7 +120,7 @@ async def test_a_new_leader_begins_with_what_the_last_one_may_not_have_appended(
     node.admit(Barrier())
     node.forwarding.forward()
     node.forwarding.leader = "n1"
-    node.forwarding.begin_leading(2)
+    node.forwarding.reset_batcher_if_new_leader(2)
     node.forwarding.forward_again()
     node.admit(Barrier())
     node.forwarding.forward()
@@ -253,13 +255,13 @@ async def test_renewals_wait_a_moment_for_each_other(timers: list[Timer]) -> Non
     node = Node("n2")
     for _ in range(2):
         node.admit(Barrier())
-        node.forwarding.schedule_later()
+        node.forwarding.schedule_delayed_forward()
     assert [each.seconds for each in timers] == [RENEWAL_BATCH_DELAY_MS / 1000]
     timers[0].call()
     await asyncio.sleep(0)
     assert node.line.sent == [("n2", BOOT, 1, 2)]
     node.admit(Barrier())
-    node.forwarding.schedule_later()
+    node.forwarding.schedule_delayed_forward()
     assert len(timers) == 2
 
 
@@ -268,10 +270,10 @@ async def test_renewals_go_with_what_is_forwarded_before(timers: list[Timer]) ->
     node = Node("n2")
     node.forwarding.stop()
     node.admit(Barrier())
-    node.forwarding.schedule_later()
+    node.forwarding.schedule_delayed_forward()
     node.forwarding.forward()
     assert timers[0].is_cancelled
-    node.forwarding.schedule_later()
+    node.forwarding.schedule_delayed_forward()
     node.forwarding.stop()
     assert timers[1].is_cancelled
 
@@ -284,7 +286,7 @@ async def test_a_leader_collects_from_several_nodes_for_one_entry() -> None:
     node.line.on_wake = lambda: found.append(node.batcher.backlog)
     node.forwarding.receive("n2", message(1, 2))
     node.forwarding.receive("n3", message(5, boot=9))
-    node.forwarding.begin_leading(4)
+    node.forwarding.reset_batcher_if_new_leader(4)
     assert found == [2, 3], "the engine may ask for an entry as soon as it is woken"
     assert node.entry(4) == [("n2", 1, 1), ("n2", 1, 2), ("n3", 9, 5)]
 
@@ -297,7 +299,7 @@ async def test_what_an_earlier_term_has_collected_is_dropped(is_told_first: bool
     node.forwarding.receive("n2", message(1))
     node.line.log.term = 6
     if is_told_first:
-        node.forwarding.begin_leading(6)
+        node.forwarding.reset_batcher_if_new_leader(6)
         assert node.batcher.backlog == 0
     node.forwarding.receive("n3", message(1))
     assert node.entry(6) == [("n3", 1, 1)]

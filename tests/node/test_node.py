@@ -487,7 +487,7 @@ async def test_a_full_node_still_gives_back(cluster: Cluster) -> None:
         await cluster.settle()
     await asyncio.gather(*crowd)
     assert not cluster.nodes["n1"].machine.lock("k").waiters
-    assert cluster.nodes["n1"].machine.is_current("k", holder.token)
+    assert cluster.nodes["n1"].machine.is_key_held_by_token("k", holder.token)
 
 
 async def test_a_node_that_starts_again_withdraws_its_callers_without_being_asked(

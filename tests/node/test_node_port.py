@@ -281,4 +281,4 @@ async def test_a_state_that_is_taken_over_is_the_state(pair: Pair) -> None:
     for _ in fresh.restore(len(pair.log.entries), 1, pair.one.machine.snapshot()):
         pass
     assert fresh.machine.state_hash() == pair.one.machine.state_hash()
-    assert fresh.machine.is_current("k", 1)
+    assert fresh.machine.is_key_held_by_token("k", 1)

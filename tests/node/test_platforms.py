@@ -67,7 +67,7 @@ def test_no_limit_that_is_not_taken_leaves_room_for_callers(
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(now))
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    taken = descriptors.raise_limit()
+    taken = descriptors.raise_open_file_limit()
     assert most // 2 <= taken == now[0] <= most
     room = descriptors.cap_connection_limits(HttpLimits(), taken).connections_max
     assert room == min(HttpLimits().connections_max, taken - descriptors.RESERVED_DESCRIPTORS)
@@ -93,7 +93,8 @@ async def test_a_name_that_is_loopback_here_is_told(monkeypatch: pytest.MonkeyPa
 def test_no_limit_at_all_is_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
     assert (
-        descriptors.cap_connection_limits(HttpLimits(), descriptors.raise_limit()) == HttpLimits()
+        descriptors.cap_connection_limits(HttpLimits(), descriptors.raise_open_file_limit())
+        == HttpLimits()
     )
 
 

@@ -40,13 +40,13 @@ async def test_each_gets_its_number_when_a_leader_is_known() -> None:
     assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (4, 0, None)
     gone.abandoned = True
     answered.respond(Passed())
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     assert list(books.outstanding) == [1, 2]
     assert (last.sequence, books.last_sequence) == (2, 2)
     assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (2, 0, 0)
     books.admit(Barrier())
     assert books.in_flight == 3
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     assert list(books.outstanding) == [1, 2, 3]
     books.record_outcome(1, Passed())
     assert (books.in_flight, books.applied_count) == (2, 1)
@@ -57,7 +57,7 @@ async def test_a_leader_is_sent_what_it_has_not_got_in_pieces() -> None:
     books = Books()
     assert books.next_unsent_batch(9) == (0, [])
     books.admit(*[Barrier()] * 5)
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     assert books.next_unsent_batch(2) == (1, [Barrier()] * 2)
     books.forwarded = 2
     assert books.next_unsent_batch(2) == (3, [Barrier()] * 2)
@@ -77,7 +77,7 @@ async def test_what_is_before_an_answered_one_is_not_sent_again() -> None:
     """Renewals are answered first, however many an entry has."""
     books = Books()
     books.admit(*[Barrier()] * 5_000)
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     for sequence in range(2, 4_999):
         books.record_outcome(sequence, Passed())
     assert books.next_unsent_batch(9) == (4_999, [Barrier()] * 2)
@@ -89,7 +89,7 @@ async def test_a_caller_is_answered_once() -> None:
     """By its own outcome, at its end. What is not known here is nobody's."""
     books = Books()
     one, two = books.admit(NAMELESS, NAMED)
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     assert books.record_outcome(3, granted()) is None
     assert books.record_outcome(2, Queued(1)) is None
     assert not two.future.done()
@@ -121,7 +121,7 @@ class TestACallerThatHasGone:
         """Nothing can be said yet; the node learns of the grant later."""
         books = Books()
         (gone,) = books.admit(operation)
-        books.assign_sequences()
+        books.assign_sequences_to_admitted()
         assert books.abandon(gone) is None
         gone.future.cancel()
         orphan = books.record_outcome(1, outcome)
@@ -131,7 +131,7 @@ class TestACallerThatHasGone:
         """The waiter is withdrawn at once; and if it begins to wait afterwards, then."""
         books = Books()
         waiting, late = books.admit(NAMELESS, NAMELESS)
-        books.assign_sequences()
+        books.assign_sequences_to_admitted()
         books.record_outcome(1, Queued(0))
         assert books.abandon(waiting) == OrphanedAcquire(waiting)
         assert books.abandon(late) is None
@@ -141,7 +141,7 @@ class TestACallerThatHasGone:
         """The grant came in the same turn of the loop."""
         books = Books()
         nameless, named, refused = books.admit(NAMELESS, NAMED, NAMELESS)
-        books.assign_sequences()
+        books.assign_sequences_to_admitted()
         for sequence in (1, 2):
             books.record_outcome(sequence, granted(sequence))
         books.record_outcome(3, Refused("held", ""))
@@ -168,7 +168,7 @@ class TestTime:
         """It may still act. A nameless grant is given back when it comes after all."""
         books = Books()
         first, second = books.admit(NAMELESS) + books.admit(NAMELESS, now_ms=1)
-        books.assign_sequences()
+        books.assign_sequences_to_admitted()
         books.time_out_overdue(UNKNOWN_AFTER_MS * MS - 1)
         assert not first.future.done()
         books.time_out_overdue(UNKNOWN_AFTER_MS * MS)
@@ -182,7 +182,7 @@ class TestTime:
         """And a while, in which its end is decided. Then its waiter is withdrawn, once."""
         books = Books()
         (waiting,) = books.admit(Acquire(("k",), "s" * 32, ttl_ms=1_000, wait_ms=700))
-        books.assign_sequences()
+        books.assign_sequences_to_admitted()
         books.record_outcome(1, Queued(0))
         end = (UNKNOWN_AFTER_MS + 700) * MS
         assert books.time_out_overdue(end - 1) == []
@@ -197,7 +197,7 @@ async def test_a_state_that_is_taken_over_has_no_outcomes() -> None:
     """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)
-    books.assign_sequences()
+    books.assign_sequences_to_admitted()
     for sequence in (5, 6):
         books.record_outcome(sequence, Queued(0))
     left.abandoned = left_before.abandoned = True

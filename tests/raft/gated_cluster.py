@@ -116,6 +116,6 @@ class Gated(Cluster):
         """The operator admits it, and it knocks until all let it in."""
         leader = self.elect()
         directory = self.books[leader].refused[name]
-        assert self.kernel(leader).propose_admission(name, directory)
+        assert self.kernel(leader).propose_directory_admission(name, directory)
         self.run_for(0.5)
         self.knock()

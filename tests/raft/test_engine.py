@@ -17,7 +17,7 @@ from one_node import JUST, LONGEST, SHORTEST, Node, follower
 from raft_schedules import kernel
 from recording_host import RecordingHost
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig, EngineFailure
 from holdfast_coordinator.raft.core import pysyncobj_adapter
 from holdfast_coordinator.raft.core.messages import Append
@@ -67,7 +67,8 @@ class Nodes:
     def __init__(self, path: Path, count: int) -> None:
         names = [f"n{number}" for number in range(1, count + 1)]
         self.members = {
-            name: ("127.0.0.1", port) for name, port in zip(names, free_ports(count), strict=True)
+            name: ("127.0.0.1", port)
+            for name, port in zip(names, find_free_ports(count), strict=True)
         }
         self.path = path
         self.hosts: dict[str, NoisyHost] = {}

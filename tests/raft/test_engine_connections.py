@@ -12,7 +12,7 @@ from raft_schedules import kernel
 from test_engine import Nodes, three  # noqa: F401 - a fixture
 from test_transport import Ears
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.core import pysyncobj_adapter
 from holdfast_coordinator.raft.membership.peers import (
     NEW_DIRECTORY,
@@ -72,7 +72,7 @@ class Closed(AcceptAllPeers):
 
 async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() -> None:
     """Only an operator can change the one; the other may be there any moment."""
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
     pauses = Pauses()
 

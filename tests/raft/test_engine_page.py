@@ -16,7 +16,7 @@ from pysyncobj.poller import createPoller
 from pysyncobj.transport import Transport
 from raft_schedules import Shielded, kernel
 
-from holdfast_coordinator.raft.core.message_filter import next_index_after_reset
+from holdfast_coordinator.raft.core.message_filter import next_index_after_rejection
 from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -135,7 +135,7 @@ def test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue(
 
 def test_d27_a_leader_never_goes_beyond_the_end_of_its_log() -> None:
     """A follower that has more than the leader asks for an entry that does not exist."""
-    assert next_index_after_reset(Ack(1, 500, False, True, 1), 0, 7) == 8
+    assert next_index_after_rejection(Ack(1, 500, False, True, 1), 0, 7) == 8
     three = Shielded()
     leader = three.elect()
     three.cluster.run_for(0.3)

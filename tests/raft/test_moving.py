@@ -7,7 +7,7 @@ import os
 import random
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
@@ -54,7 +54,7 @@ def network(node: str, ports: Sequence[int], secret: bytes = b"secret") -> tuple
 
 async def test_a_peer_is_dialed_where_it_is_now() -> None:
     """time 0: connected; time 1: n2 dies, and comes back elsewhere; time 2: n1 is told where."""
-    here, old, new = free_ports(3)
+    here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))
     two, _ = network("n2", (here, old))
     await two.start()
@@ -72,7 +72,7 @@ async def test_a_peer_is_dialed_where_it_is_now() -> None:
 
 async def test_an_address_makes_nobody_a_peer() -> None:
     """Who listens there and does not know the secret is refused, as anywhere."""
-    here, old, new = free_ports(3)
+    here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))
     stranger, _ = network("n2", (here, new), secret=b"another")
     await stranger.start()

@@ -18,8 +18,8 @@ from holdfast_coordinator.http.server.rate_limits import RateLimiter
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.redis.connection import CommandDispatcher
-from holdfast_coordinator.redis.handshake import ClientHandshake
-from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.handshake import ClientConnectionState
+from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.signals import ReleaseNotifier
 from servers.absent import cannot_run
 from servers.leader import leader_of
@@ -116,13 +116,13 @@ async def connect(node: OneNode) -> AsyncIterator[Callable[..., Speaker]]:
     """Another client of `node`."""
     numbers = itertools.count(1)
     metrics, notifier = Metrics(), ReleaseNotifier(cast("Any", node))
-    requests = RequestContext(
+    requests = SharedRequestServices(
         cast("Any", node), metrics, RateLimiter((), metrics.now), lambda: f"{next(numbers):032}"
     )
 
     def connect(access: IdentityRegistry | None = None) -> Speaker:
         number = next(numbers)
-        handshake = ClientHandshake(access, None, "127.0.0.1", number, 3)
+        handshake = ClientConnectionState(access, None, "127.0.0.1", number, 3)
         return Speaker(
             lambda speaker: CommandDispatcher(
                 requests,

@@ -15,7 +15,7 @@ from holdfast_coordinator.access import (
     PermissionSettings,
     parse_access,
 )
-from holdfast_coordinator.redis.lease_renewal import renew_persistent_locks
+from holdfast_coordinator.redis.lease_renewal import renew_locks_without_ttl
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, ErrorReply, StatusReply, encode_reply
 from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
 
@@ -64,7 +64,7 @@ async def test_without_a_time_a_lock_has_no_end(say: Speaker, node: OneNode) -> 
     await say("SET", "timed", "me", "PX", DAY_MS)
     for _ in range(30):  # hours
         node.pass_time(3_600_000)
-        await renew_persistent_locks(node)  # type: ignore[arg-type]  # as much of a node as it needs
+        await renew_locks_without_ttl(node)  # type: ignore[arg-type]  # as much of a node as it needs
     assert (await say("TTL", "k"), await say("GET", "k")) == (-1, b"me")
     assert await say("GET", "timed") is None
     assert await say("EXPIRE", "k", 10) == 1

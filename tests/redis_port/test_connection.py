@@ -16,11 +16,11 @@ from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.redis import request_batcher as module
 from holdfast_coordinator.redis.connection import CommandDispatcher
-from holdfast_coordinator.redis.handshake import ClientHandshake
-from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.handshake import ClientConnectionState
+from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
 from holdfast_coordinator.redis.signals import ReleaseNotifier
-from holdfast_coordinator.redis.stream import RedisStream
+from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 from redis_port.conftest import OneNode
 
 if TYPE_CHECKING:
@@ -60,14 +60,14 @@ class Socket:
     def __init__(self) -> None:
         self.written = b""
         self.has_answered = asyncio.Event()
-        self.has_ended = False
+        self.has_session_ended = False
 
     def write(self, data: bytes) -> None:
         self.written += data
         self.has_answered.set()
 
     def close(self) -> None:
-        self.has_ended = True
+        self.has_session_ended = True
 
     abort = close
 
@@ -87,15 +87,15 @@ class Port:
         self.node = Slow()
         numbers = itertools.count(1)
         node = cast("Any", self.node)
-        self.requests = RequestContext(
+        self.requests = SharedRequestServices(
             node, Metrics(), cast("Any", ()), lambda: f"{next(numbers):032}"
         )
         self.requests.scripts.load(RELEASE)
         self._notifier = ReleaseNotifier(node)
 
-    def connect(self) -> tuple[RedisStream, Socket]:
-        def begin(stream: RedisStream) -> CommandDispatcher:
-            handshake = ClientHandshake(None, None, "127.0.0.1", 1, 3)
+    def connect(self) -> tuple[RedisConnectionProtocol, Socket]:
+        def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
+            handshake = ClientConnectionState(None, None, "127.0.0.1", 1, 3)
             return CommandDispatcher(
                 self.requests,
                 self._notifier,
@@ -105,7 +105,7 @@ class Port:
                 stream.send,
             )
 
-        stream, socket = RedisStream(begin), Socket()
+        stream, socket = RedisConnectionProtocol(begin), Socket()
         stream.release_slot = lambda: None
         stream.connection_made(cast("Any", socket))
         return stream, socket
@@ -297,10 +297,10 @@ async def test_who_ends_after_a_request_is_answered(gathering: Port) -> None:
     gathering.node.is_slow = True
     stream.data_received(FREE)
     stream.eof_received()
-    assert not socket.has_ended
+    assert not socket.has_session_ended
     gathering.node.go_on()
     await asyncio.sleep(0)
-    assert (socket.answer, socket.has_ended) == (b":1\r\n", True)
+    assert (socket.answer, socket.has_session_ended) == (b":1\r\n", True)
 
 
 async def test_who_has_ended_waits_for_no_lock(port: Port) -> None:
@@ -311,7 +311,7 @@ async def test_who_has_ended_waits_for_no_lock(port: Port) -> None:
         each.data_received(packed("BLPOP", "lock-signal:k", 0))
         await asyncio.sleep(0)
     killed.eof_received()
-    assert socket.has_ended
+    assert socket.has_session_ended
     holder.data_received(packed("DEL", "lock:k"))
     async with asyncio.timeout(10):
         await told.has_answered.wait()

@@ -139,7 +139,7 @@ async def test_the_usual_release_does_what_its_script_says(
     def done(run: Callable[[KeyspaceView], Reply]) -> object:
         view = KeyspaceView(node.machine, Caller(UNRESTRICTED_IDENTITY, "somebody"), lambda: "new")
         try:
-            return run(view), view.build_operation(), view.has_read
+            return run(view), view.build_operation(), view.has_read_lock_table
         except CommandError as error:
             return str(error)
 

@@ -11,7 +11,7 @@ import pytest
 
 from holdfast_coordinator.redis import stream as module
 from holdfast_coordinator.redis.protocol import StatusReply
-from holdfast_coordinator.redis.stream import READ_BYTES, REQUESTS_PER_TURN, RedisStream
+from holdfast_coordinator.redis.stream import READ_BYTES, REQUESTS_PER_TURN, RedisConnectionProtocol
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.connection import CommandDispatcher
@@ -45,9 +45,9 @@ class Transport:
 class Asked:
     """Answers at once, but for WAIT, which is answered by the test."""
 
-    def __init__(self, stream: RedisStream) -> None:
+    def __init__(self, stream: RedisConnectionProtocol) -> None:
         self.stream = stream
-        self.has_quit = self.has_ended = False
+        self.has_quit = self.has_session_ended = False
         self.handshake = SimpleNamespace(version=2, identity="somebody")
         self.asked: list[bytes] = []
 
@@ -64,19 +64,19 @@ class Asked:
         """It waits for no lock."""
 
     def cancel_request(self) -> None:
-        self.has_ended = True
+        self.has_session_ended = True
 
 
 class Connected:
     def __init__(self, identity: str | None = "somebody") -> None:
         self.transport = Transport()
 
-        def begin(stream: RedisStream) -> CommandDispatcher:
+        def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
             self.client = Asked(stream)
             self.client.handshake.identity = identity
             return cast("CommandDispatcher", self.client)
 
-        self.stream = RedisStream(begin)
+        self.stream = RedisConnectionProtocol(begin)
         self.stream.release_slot = lambda: None
         self.stream.connection_made(cast("Any", self.transport))
 
@@ -159,7 +159,7 @@ async def test_nothing_is_begun_for_a_client_that_takes_no_answers(
     assert connected.told == [b"+a\r\n"]
     monkeypatch.setattr(module, "RESPONSE_SECONDS_MAX", 0)
     stream.pause_writing()
-    while not connected.client.has_ended:  # noqa: ASYNC110 - a timer of the loop does it
+    while not connected.client.has_session_ended:  # noqa: ASYNC110 - a timer of the loop does it
         await asyncio.sleep(0)
     assert connected.told == ["abort"]
 
@@ -172,7 +172,7 @@ async def test_a_request_that_has_begun_has_to_come(
     connected.stream.data_received(b"$1\r\na\r\n")
     assert connected.told == [b"+a\r\n"]
     connected.stream.data_received(b"*1\r\n")
-    while not connected.client.has_ended:  # noqa: ASYNC110 - a timer of the loop does it
+    while not connected.client.has_session_ended:  # noqa: ASYNC110 - a timer of the loop does it
         await asyncio.sleep(0)
     assert connected.told == ["abort"]
 
@@ -183,7 +183,7 @@ async def test_a_client_has_to_say_who_it_is(monkeypatch: pytest.MonkeyPatch) ->
     stranger, friend = Connected(identity=None), Connected(identity=None)
     friend.client.handshake.identity = "somebody"
     friend.stream.data_received(b"*1\r\n$1\r\na\r\n")
-    while not stranger.client.has_ended:
+    while not stranger.client.has_session_ended:
         stranger.stream.data_received(b"*1\r\n$1\r\na\r\n")
         await asyncio.sleep(0)
     assert stranger.told[-1] == "abort"

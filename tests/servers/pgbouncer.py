@@ -18,7 +18,7 @@ from pathlib import Path
 from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers import stop
 from holdfast_jepsen.servers.postgres import SUPERUSER
 from servers.absent import cannot_run
@@ -36,7 +36,7 @@ class PgBouncer:
     """`with PgBouncer(server) as bouncer:`; `bouncer.port` leads to any database of the server."""
 
     def __init__(self, server: PostgresServer) -> None:
-        self.port: Final = free_ports(1)[0]
+        self.port: Final = find_free_ports(1)[0]
         self._server_port = server.port
         self._process: subprocess.Popen[bytes] | None = None
         self._directory = Path()

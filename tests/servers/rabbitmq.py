@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from servers.absent import cannot_run
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ NODE: Final = "holdfast@localhost"
 def rabbitmq() -> Iterator[str]:
     """Run an empty broker, and yield its `amqp://` URL."""
     _install()
-    amqp_port, epmd_port, node_port = free_ports(3)
+    amqp_port, epmd_port, node_port = find_free_ports(3)
     erlang, plugins = PREFIX / "lib" / "erlang", PREFIX / "lib" / "rabbitmq" / "plugins"
     (programs,) = erlang.glob("erts-*/bin")
     with ExitStack() as stack:

@@ -48,7 +48,7 @@ def metrics_of_a_node() -> Metrics:
     metrics.observe_acquire("granted", 0.1)
     metrics.count_rejected("limit_reached", "waiters_max")
     metrics.count_watch_ended("slow")
-    metrics.count_connection_ended("head_seconds")
+    metrics.count_dropped_connection("head_seconds")
     metrics.observe_fsync(0.1)
     metrics.observe_apply(0.1)
     metrics.observe_snapshot(0.1)

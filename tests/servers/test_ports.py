@@ -5,16 +5,16 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 
 DRAWN = 300
 """Of 12,000. If two processes drew them blindly, some would be the same."""
-DRAW = f"from holdfast_coordinator.local_cluster import free_ports; print(*free_ports({DRAWN})); input()"
+DRAW = f"from holdfast_coordinator.local_cluster import find_free_ports; print(*find_free_ports({DRAWN})); input()"
 
 
 def test_no_port_is_drawn_by_two_processes() -> None:
     """Neither has started a server yet."""
-    mine = free_ports(DRAWN)
+    mine = find_free_ports(DRAWN)
     with subprocess.Popen(  # noqa: S603 - our own interpreter and code
         [sys.executable, "-c", DRAW], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
@@ -27,4 +27,4 @@ def test_no_port_is_drawn_by_two_processes() -> None:
 
 def test_a_port_is_not_drawn_again_at_once() -> None:
     """It may be that of a node which is down for the moment."""
-    assert set(free_ports(9)).isdisjoint(free_ports(9))
+    assert set(find_free_ports(9)).isdisjoint(find_free_ports(9))

@@ -11,8 +11,8 @@ import pytest
 import holdfast
 from holdfast.extras import install_command
 from holdfast.stores import capabilities
-from holdfast.stores.address import parse_store
-from holdfast.stores.store_address import DirectServerAddress
+from holdfast.stores.address import parse_store_address
+from holdfast.stores.store_address import UnpooledPostgresAddress
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ from holdfast.stores.store_address import DirectServerAddress
 def test_the_scheme_names_the_store(address: str, store: capabilities.Capabilities) -> None:
     """Also as the only one of a sequence."""
     for given in (address, [address]):
-        found = parse_store(given)
+        found = parse_store_address(given)
         assert found is not None
         assert found.capabilities is store
 
@@ -42,7 +42,7 @@ def test_the_scheme_names_the_store(address: str, store: capabilities.Capabiliti
 )
 def test_nodes_are_a_cluster(address: str | list[str]) -> None:
     """With a scheme of HTTP, or without one."""
-    assert parse_store(address) is None
+    assert parse_store_address(address) is None
 
 
 @pytest.mark.parametrize(
@@ -115,17 +115,19 @@ def test_an_address_means_one_thing_wherever_the_process_goes(
 ) -> None:
     """Relative paths are whole, the driver is named, and what is for Holdfast does not reach it."""
     monkeypatch.setattr(Path, "cwd", lambda: Path("/here"))
-    found = parse_store(address)
+    found = parse_store_address(address)
     assert found is not None
     assert found.url == url
 
 
 def test_the_floor_and_the_direct_address_are_read_from_any_place() -> None:
     """Whatever else is behind the address."""
-    found = parse_store("postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41")
+    found = parse_store_address(
+        "postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41"
+    )
     assert found is not None
     assert found.fence_floor == 41
-    assert found.direct == DirectServerAddress("::1", 5433, "m")
+    assert found.direct == UnpooledPostgresAddress("::1", 5433, "m")
     assert found.url == "postgresql+psycopg://h/n?sslmode=require"
 
 

@@ -17,7 +17,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 def test_the_page_is_made_from_the_data() -> None:
     """Renew it with `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`."""
-    assert PAGE.read_text() == capabilities.as_markdown()
+    assert PAGE.read_text() == capabilities.render_reference_page()
 
 
 @pytest.mark.parametrize("name", capabilities.NAMES)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast import wire
-from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, first_fence, next_fence
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, fence_from_clock, next_fence
 
 YEAR_2026_MS = 1_767_225_600_000
 YEAR_2286_MS = 9_972_000_000_000
@@ -23,7 +23,7 @@ def test_whatever_was_forgotten_the_next_fence_is_above_it(
     begun_ms: int, lasted_ms: int, remembered: float
 ) -> None:
     """It began and granted without a pause; then it knows only the first part of that, or nothing."""
-    first = first_fence(begun_ms)
+    first = fence_from_clock(begun_ms)
     granted = lasted_ms * GRANTS_PER_SECOND // 1000
     highest = first + granted - 1
     for known in (0, first + int(granted * remembered)):
@@ -50,4 +50,4 @@ def test_a_fence_is_above_the_one_before_and_above_the_floor(
 
 def test_a_fence_is_exact_for_every_reader() -> None:
     """Below 2^53 for readers of JSON, and 14 digits for the JSON of older Redis servers."""
-    assert first_fence(YEAR_2286_MS) < min(10**14, wire.INTEGER_MAX)
+    assert fence_from_clock(YEAR_2286_MS) < min(10**14, wire.INTEGER_MAX)

@@ -22,7 +22,7 @@ def test_what_is_given_back_while_a_renewal_runs_is_not_missing() -> None:
     assert holds.keys_by_token("s") == {7: ("a", "b"), 8: ("a", "b"), 9: ("a", "b")}
     holds.released("s", 7)
     holds.cancelled("s", 1)
-    assert holds.still_held("s", {7, 8, 9}) == {9}
+    assert holds.filter_unreleased_tokens("s", {7, 8, 9}) == {9}
     holds.ended("s")
     assert holds.keys_by_token("s") == {}
 

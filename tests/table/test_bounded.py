@@ -113,4 +113,4 @@ def test_an_older_table_knows_no_confined_force_release() -> None:
     table.ask(Acquire(("pay/1",), ALICE))
     within = ForceReleaseWithin("pay/1", None, "r", "o", ("pay/",))
     assert refused(table.ask(within)[0]).code == "bad_request"
-    assert table.machine.is_current("pay/1", 1)
+    assert table.machine.is_key_held_by_token("pay/1", 1)

@@ -37,8 +37,8 @@ from holdfast.table import (
 from holdfast.table.codec import (
     EncodedOperation,
     _decode_operations_separately,
-    encode_batch,
-    sanitize_operation,
+    pack_entry_of_encoded_operations,
+    replace_undecodable_operation,
 )
 from holdfast.table.levels import HIGHEST_LEVEL
 
@@ -105,7 +105,7 @@ def test_an_operation_survives_forwarding(operation: object) -> None:
     """What a node encoded is what the leader copies and every node reads."""
     encoded = encode_operation(operation)  # type: ignore[arg-type]
     assert decode_operation(encoded) == operation
-    assert decode_operation(sanitize_operation(encoded)) == operation
+    assert decode_operation(replace_undecodable_operation(encoded)) == operation
 
 
 @given(entries)
@@ -140,8 +140,8 @@ def test_values_that_are_no_operation_are_malformed(raw: object) -> None:
 
 def _readable_by_all(packed: bytes) -> None:
     """What the leader makes of these bytes leaves the entry whole, and is what it reads itself."""
-    encoded = sanitize_operation(EncodedOperation(packed))
-    entry = decode_entry(encode_batch(1, 1, 0, [("n", 1, 1, encoded)], 0))
+    encoded = replace_undecodable_operation(EncodedOperation(packed))
+    entry = decode_entry(pack_entry_of_encoded_operations(1, 1, 0, [("n", 1, 1, encoded)], 0))
     assert entry.operations == ((Origin("n", 1, 1), decode_operation(packed)),)
 
 
@@ -260,8 +260,10 @@ def test_plain_terms_are_told_apart_by_value_only() -> None:
 
 def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:
     extended = msgspec.defstruct("Terms", [("priority", int, 0)], bases=(Terms,))
-    assert codec.encode_terms(extended("shared")) == codec.encode_terms(Terms("shared"))
-    assert msgspec.convert(codec.encode_terms(extended(priority=7)), extended).priority == 7
+    assert codec.encode_lock_options(extended("shared")) == codec.encode_lock_options(
+        Terms("shared")
+    )
+    assert msgspec.convert(codec.encode_lock_options(extended(priority=7)), extended).priority == 7
 
 
 def test_a_new_field_of_an_acquire_is_encoded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from holdfast.table import (
     Acquire,
-    Block,
     Complete,
     Entry,
     EventLog,
+    EventRecord,
     ForceRelease,
     InvariantViolation,
     Limits,
@@ -23,9 +23,9 @@ from holdfast.table import (
     OpenSession,
     Operation,
     Origin,
-    Record,
     Release,
     Resolve,
+    SealedEventBlock,
     Terms,
     check_invariants,
 )
@@ -42,7 +42,7 @@ def written(event_log: EventLog, count: int, keys: int = 1) -> None:
         event_log.append(("granted", token * 10, 0, token, names), keys)
 
 
-def kept(event_log: EventLog) -> list[Record]:
+def kept(event_log: EventLog) -> list[EventRecord]:
     return event_log.read(event_log.first_revision - 1, event_log.last_revision)
 
 
@@ -105,7 +105,7 @@ def test_a_block_is_full_by_its_keys_too() -> None:
     assert [block.length for block in event_log.blocks] == [EVENT_BLOCK_KEYS // 64]
 
 
-def verify(before: bytes, blocks: list[Block]) -> bool:
+def verify(before: bytes, blocks: list[SealedEventBlock]) -> bool:
     """What a reader of a copy does."""
     following = blocks[0].first
     for block in blocks:

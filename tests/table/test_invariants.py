@@ -24,9 +24,9 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.records import Closure, Hold, SharedPhase
+from holdfast.table.records import Closure, Hold, SharedHoldGroup
 from holdfast.table.state import State
-from holdfast.table.swept_heap import SweptHeap
+from holdfast.table.swept_heap import LazyDeletionHeap
 
 LIMITS = Limits(quotas=(Quota(prefix="", holds=100, waiters=100), Quota(owner="o", sessions=9)))
 
@@ -57,9 +57,9 @@ def sound() -> Machine:
     return machine
 
 
-def phase(state: State) -> SharedPhase:
+def phase(state: State) -> SharedHoldGroup:
     stands = state.occupants["p"]
-    assert isinstance(stands, SharedPhase)
+    assert isinstance(stands, SharedHoldGroup)
     return stands
 
 
@@ -72,7 +72,7 @@ def two_on_a_key(state: State) -> None:
 
 
 def empty_phase(state: State) -> None:
-    state.occupants["q"] = SharedPhase(1, None)
+    state.occupants["q"] = SharedHoldGroup(1, None)
 
 
 def too_many_permits(state: State) -> None:
@@ -189,7 +189,7 @@ def lost_floor(state: State) -> None:
 
 def lost_deadline(state: State) -> None:
     kept = [item for item in state.deadlines.heap if item[2] != "done"]
-    state.deadlines.heap = SweptHeap()
+    state.deadlines.heap = LazyDeletionHeap()
     for item in kept:
         state.deadlines.heap.push(item)
 

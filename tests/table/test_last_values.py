@@ -17,16 +17,16 @@ from holdfast.table import (
     Terms,
 )
 from holdfast.table.limits import EVENT_BLOCK_RECORDS
-from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, SweptHeap
+from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
 from holdfast.table.validation import (
     check_acquire,
     check_cancel,
     check_checkpoint,
-    check_complete,
     check_key,
-    check_new_session,
+    check_new_session_id,
     check_open_session,
     check_operator_request,
+    check_result_and_retention,
 )
 
 LIMITS = Limits()
@@ -92,12 +92,12 @@ def test_other_operations_may_go_to_the_limits_too() -> None:
             check_open_session(OpenSession("s", ttl_ms, "o" * wire.OWNER_BYTES_MAX), LIMITS) is None
         )
     for session in ("s", "s" * wire.SESSION_ID_CHARS_MAX):
-        assert check_new_session(session) is None
+        assert check_new_session_id(session) is None
     for request_id in (0, wire.INTEGER_MAX, "r", "r" * wire.REQUEST_ID_CHARS_MAX):
         assert check_cancel(Cancel("s", request_id)) is None
     for retain_ms in (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX):
         result = "\n" * wire.RESULT_BYTES_MAX
-        assert check_complete(Complete("s", 1, result, retain_ms)) is None
+        assert check_result_and_retention(Complete("s", 1, result, retain_ms)) is None
     for number in (None, 1, wire.INTEGER_MAX):
         value = "\n" * wire.CHECKPOINT_BYTES_MAX
         assert check_checkpoint(Checkpoint("s", 1, value, number)) is None
@@ -112,7 +112,7 @@ def test_other_operations_may_go_to_the_limits_too() -> None:
 
 def test_a_heap_gives_the_smallest_of_both_parts() -> None:
     """Of the one that was set aside, and of what was pushed since."""
-    heap: SweptHeap[tuple[int]] = SweptHeap()
+    heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
         heap.push((number,))
     heap.sweep(list, SWEEP_BATCH_SIZE - 1)

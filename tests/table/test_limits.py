@@ -285,8 +285,8 @@ def test_locks_are_listed_in_the_order_of_their_bytes_page_by_page() -> None:
     page, following = desk.machine.locks("p/", following, 2)
     assert ([view.key for view in page], following) == (["p/z", "p/é"], None)
     assert desk.machine.lock("unused") == LockView("unused", (), ())
-    assert desk.machine.is_current("p/z", 1)
-    assert not desk.machine.is_current("p/z", 2)
+    assert desk.machine.is_key_held_by_token("p/z", 1)
+    assert not desk.machine.is_key_held_by_token("p/z", 2)
 
 
 # --- the bounds of what is closed, noted and told ---------------------------------------------------------------------

@@ -22,7 +22,7 @@ from holdfast.table import (
     Terms,
     scanning,
 )
-from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
+from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -74,7 +74,7 @@ def test_whatever_happens_meanwhile_the_page_is_that_of_the_last_step(
         table = Table()
         for operation in before:
             table.do(operation)
-        scan, coming = Scan(kind, PREFIXES, after, limit), iter(meanwhile)
+        scan, coming = KeyPageScan(kind, PREFIXES, after, limit), iter(meanwhile)
         while not scan.step(table.machine.state):
             for operation in _next(coming):
                 table.do(operation)
@@ -103,7 +103,7 @@ def test_a_list_goes_on_where_a_page_ends() -> None:
     found: list[str] = []
     after = None
     while True:
-        scan, steps = Scan(IN_USE, PREFIXES, after, 4), 1
+        scan, steps = KeyPageScan(IN_USE, PREFIXES, after, 4), 1
         while not scan.step(table.machine.state):
             steps += 1
         assert steps <= len(NAMES) / 3 + 2
@@ -119,7 +119,7 @@ def test_another_state_is_looked_through_from_the_beginning() -> None:
     for name in NAMES:
         first.do(Acquire((name,), ALICE))
     second.do(Acquire(("b/1",), ALICE))
-    scan = Scan(IN_USE, PREFIXES, None, 100)
+    scan = KeyPageScan(IN_USE, PREFIXES, None, 100)
     assert not scan.step(first.machine.state)
     while not scan.step(second.machine.state):
         pass
@@ -132,14 +132,14 @@ def test_a_page_whose_keys_were_released_does_not_jump_over_others() -> None:
     table = Table()
     for name in ("b/1", "b/2", "b/3"):
         table.do(Acquire((name,), ALICE))
-    scan = Scan(IN_USE, PREFIXES, None, 1)
+    scan = KeyPageScan(IN_USE, PREFIXES, None, 1)
     assert not scan.step(table.machine.state)
     for operation in (Release(ALICE, 1), Release(ALICE, 2), Acquire(("d",), ALICE)):
         table.do(operation)
     while not scan.step(table.machine.state):
         pass
     assert (scan.keys, scan.following) == ([], "b/2")
-    scan = Scan(IN_USE, PREFIXES, scan.following, 1)
+    scan = KeyPageScan(IN_USE, PREFIXES, scan.following, 1)
     while not scan.step(table.machine.state):
         pass
     assert (scan.keys, scan.following) == (["b/3"], "b/3")

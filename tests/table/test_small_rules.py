@@ -79,12 +79,12 @@ def test_a_renewal_saves_a_session_that_ends_in_the_same_entry(table: Table) -> 
     assert table.ask(RenewSession(ALICE), elapsed_ms=500) == Renewed(10_000, ())
     assert table.refusal(Release(BOB, 9)) == ("not_held", None)
     assert table.refusal(Acquire(("l",), BOB)) == ("session_expired", None)
-    assert table.machine.is_current("k", 1)
+    assert table.machine.is_key_held_by_token("k", 1)
     for _ in range(19):
         table.ask(Barrier(), elapsed_ms=500)
-    assert table.machine.is_current("k", 1)
+    assert table.machine.is_key_held_by_token("k", 1)
     table.ask(Barrier(), elapsed_ms=500)
-    assert not table.machine.is_current("k", 1)
+    assert not table.machine.is_key_held_by_token("k", 1)
 
 
 def test_a_lock_with_a_session_of_its_own_needs_an_id_that_is_free(table: Table) -> None:
@@ -162,10 +162,18 @@ def test_what_is_asked_of_a_session_that_is_not_there_is_nothing(table: Table) -
     table.ask(Acquire(("k",), ALICE, request_id=1))
     table.ask(Acquire(("l",), OWN, ttl_ms=10_000))
     assert [machine.session_owner(each) for each in (ALICE, BOB, "x")] == ["alice", None, None]
-    assert [machine.knows_request(each, 1) for each in (ALICE, BOB, "x")] == [True, False, False]
-    assert not machine.knows_request(ALICE, 2)
-    assert [machine.forced_tokens_of(each) for each in (ALICE, "x")] == [(), ()]
-    assert [machine.implicit_hold(each, ("l",)) for each in (OWN, ALICE, "x")] == [2, None, None]
-    assert machine.implicit_hold(OWN, ("k",)) is None
+    assert [machine.has_stored_request_id(each, 1) for each in (ALICE, BOB, "x")] == [
+        True,
+        False,
+        False,
+    ]
+    assert not machine.has_stored_request_id(ALICE, 2)
+    assert [machine.unacknowledged_forced_tokens(each) for each in (ALICE, "x")] == [(), ()]
+    assert [machine.find_implicit_session_token(each, ("l",)) for each in (OWN, ALICE, "x")] == [
+        2,
+        None,
+        None,
+    ]
+    assert machine.find_implicit_session_token(OWN, ("k",)) is None
     table.ask(Release(OWN, 2))
-    assert [machine.has_ended(each) for each in (OWN, ALICE, "x")] == [True, False, False]
+    assert [machine.has_session_ended(each) for each in (OWN, ALICE, "x")] == [True, False, False]

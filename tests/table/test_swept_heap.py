@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, SweptHeap
+from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
 
 CHANGES = st.lists(
     st.tuples(st.sampled_from(["push", "drop", "pop"]), st.integers(0, 30)), max_size=400
@@ -15,7 +15,7 @@ CHANGES = st.lists(
 @given(changes=CHANGES)
 def test_what_means_something_comes_up_in_order(changes: list[tuple[str, int]]) -> None:
     """Against a plain set: whatever is pushed, dropped and taken in between, and however often it is swept."""
-    heap: SweptHeap[tuple[int, int]] = SweptHeap()
+    heap: LazyDeletionHeap[tuple[int, int]] = LazyDeletionHeap()
     living: set[tuple[int, int]] = set()
     for number, (change, value) in enumerate(changes):
         if change == "push":
@@ -28,14 +28,14 @@ def test_what_means_something_comes_up_in_order(changes: list[tuple[str, int]]) 
                 assert item < min(living)
             assert item == min(living)
             living.remove(item)
-        if not heap.is_swept(0):
+        if not heap.needs_no_sweep(0):
             heap.sweep(lambda items: [each for each in items if each in living], 4)
     assert living <= set(heap)
 
 
 def test_no_change_looks_at_more_than_a_few_left_overs() -> None:
     """A hundred thousand items end at once: what follows clears them away in small pieces, and they are gone in time."""
-    heap: SweptHeap[tuple[int]] = SweptHeap()
+    heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(100_000):
         heap.push((number,))
     looked_at = 0
@@ -46,7 +46,7 @@ def test_no_change_looks_at_more_than_a_few_left_overs() -> None:
         return [each for each in items if each[0] >= 100_000]
 
     changes = 0
-    while not heap.is_swept(changes):
+    while not heap.needs_no_sweep(changes):
         looked_at, changes = 0, changes + 1
         heap.push((100_000 + changes,))
         heap.sweep(living, 4)

@@ -17,7 +17,7 @@ from holdfast.table import (
     Origin,
     Release,
 )
-from holdfast.table.top import CHAIN_LINKS_MAX, TopKeys, TopSessions, wait_chain
+from holdfast.table.top import CHAIN_LINKS_MAX, TopKeysSearch, TopSessionsSearch, trace_wait_chain
 
 ALICE, BOB, CAROL = "a" * 32, "b" * 32, "c" * 32
 WAIT = 30_000
@@ -40,7 +40,7 @@ def table() -> Table:
     return Table()
 
 
-def keys(table: Table, search: TopKeys) -> list[str]:
+def keys(table: Table, search: TopKeysSearch) -> list[str]:
     while not search.step(table.machine.state):
         pass
     return search.keys
@@ -53,16 +53,19 @@ def test_the_longest_queue_comes_first_and_then_the_oldest_hold(table: Table) ->
     table.do(Acquire(("two",), BOB, wait_ms=WAIT), Acquire(("two",), CAROL, wait_ms=WAIT))
     for per_step in (1, 2, 100):
         every = ["two", "one", "also one", "old", "x/young"]
-        assert keys(table, TopKeys("waiters", ("",), 10, per_step)) == every
-        assert keys(table, TopKeys("waiters", ("",), 2, per_step)) == every[:2]
-        assert keys(table, TopKeys("held", ("",), 2, per_step)) == ["old", "one"]
-        assert keys(table, TopKeys("waiters", ("x/", "tw"), 10, per_step)) == ["two", "x/young"]
+        assert keys(table, TopKeysSearch("waiters", ("",), 10, per_step)) == every
+        assert keys(table, TopKeysSearch("waiters", ("",), 2, per_step)) == every[:2]
+        assert keys(table, TopKeysSearch("held", ("",), 2, per_step)) == ["old", "one"]
+        assert keys(table, TopKeysSearch("waiters", ("x/", "tw"), 10, per_step)) == [
+            "two",
+            "x/young",
+        ]
 
 
 def test_a_lock_that_is_released_between_two_steps_is_not_listed(table: Table) -> None:
     """And the search ends, although others come."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
-    search = TopKeys("waiters", ("",), 10, 2)
+    search = TopKeysSearch("waiters", ("",), 10, 2)
     assert not search.step(table.machine.state)
     table.do(Release(ALICE, 2), Acquire(("later",), ALICE))
     assert keys(table, search) == ["0", "2", "3", "4"]
@@ -71,7 +74,7 @@ def test_a_lock_that_is_released_between_two_steps_is_not_listed(table: Table) -
 def test_another_state_is_searched_from_the_beginning(table: Table) -> None:
     """A node took over a leader's snapshot between two steps."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
-    search, other = TopKeys("held", ("",), 10, 2), Table()
+    search, other = TopKeysSearch("held", ("",), 10, 2), Table()
     assert not search.step(table.machine.state)
     other.do(Acquire(("b",), ALICE))
     assert keys(other, search) == ["b"]
@@ -80,7 +83,7 @@ def test_another_state_is_searched_from_the_beginning(table: Table) -> None:
 def test_sessions_that_hold_come_before_those_that_wait_and_the_others(table: Table) -> None:
     """Each once."""
     table.do(Acquire(("k",), CAROL), Acquire(("j",), CAROL), Acquire(("k",), BOB, wait_ms=WAIT))
-    search = TopSessions(lambda session: True, 10, 2)
+    search = TopSessionsSearch(lambda session: True, 10, 2)
     while not search.step(table.machine.state):
         pass
     assert list(search.found) == [CAROL, BOB, ALICE]
@@ -91,23 +94,23 @@ def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> 
     table.do(Acquire(("a",), ALICE, context="1"), Acquire(("b",), BOB), Acquire(("c",), CAROL))
     table.do(Acquire(("b",), ALICE, context="1", wait_ms=WAIT), Acquire(("c",), BOB, wait_ms=WAIT))
     table.do(Acquire(("other",), ALICE, context="2"))
-    links, is_cycle = wait_chain(table.machine.state, "a")
+    links, is_cycle = trace_wait_chain(table.machine.state, "a")
     assert [link.key for link in links] == ["a", "b", "c"]
     assert [link.waiter is None for link in links] == [False, False, True]
     assert not is_cycle
-    links, _ = wait_chain(table.machine.state, "other")
+    links, _ = trace_wait_chain(table.machine.state, "other")
     assert [link.waiter for link in links] == [None]
-    assert wait_chain(table.machine.state, "free") == ([], False)
+    assert trace_wait_chain(table.machine.state, "free") == ([], False)
 
 
 def test_a_cycle_is_told_once_around(table: Table) -> None:
     """Requests without a context are not refused as a deadlock."""
     table.do(Acquire(("a",), ALICE), Acquire(("b",), BOB))
     table.do(Acquire(("b",), ALICE, wait_ms=WAIT), Acquire(("a",), BOB, wait_ms=WAIT))
-    links, is_cycle = wait_chain(table.machine.state, "a")
+    links, is_cycle = trace_wait_chain(table.machine.state, "a")
     assert ([link.key for link in links], is_cycle) == (["a", "b"], True)
     table.do(CloseSession(BOB))
-    links, is_cycle = wait_chain(table.machine.state, "a")
+    links, is_cycle = trace_wait_chain(table.machine.state, "a")
     assert ([link.key for link in links], is_cycle) == (["a"], False)
 
 
@@ -117,7 +120,7 @@ def test_a_long_chain_is_cut(table: Table) -> None:
     table.do(*(OpenSession(name, 3_600_000) for name in names))
     table.do(*(Acquire((name,), name) for name in names))
     table.do(*(Acquire((after,), name, wait_ms=WAIT) for name, after in pairwise(names)))
-    links, is_cycle = wait_chain(table.machine.state, names[0])
+    links, is_cycle = trace_wait_chain(table.machine.state, names[0])
     assert (len(links), is_cycle) == (CHAIN_LINKS_MAX, False)
 
 
@@ -125,7 +128,7 @@ def test_only_the_sessions_that_are_meant_are_listed(table: Table) -> None:
     """Whether they hold something, wait, or do neither."""
     table.do(Acquire(("k",), ALICE), Acquire(("k",), BOB, wait_ms=WAIT))
     for owner in "abc":
-        search = TopSessions(lambda session, owner=owner: session.owner == owner, 9)  # type: ignore[misc]
+        search = TopSessionsSearch(lambda session, owner=owner: session.owner == owner, 9)  # type: ignore[misc]
         while not search.step(table.machine.state):
             pass
         assert list(search.found) == [owner * 32]

@@ -34,6 +34,7 @@ from holdfast.table import (
     CloseSession,
     Complete,
     Entry,
+    EventRecord,
     ForceRelease,
     Limits,
     Machine,
@@ -44,7 +45,6 @@ from holdfast.table import (
     Outcome,
     Previous,
     Quota,
-    Record,
     Refused,
     Release,
     ReleaseWithOutcome,
@@ -186,7 +186,7 @@ def write_outcome(outcome: Outcome) -> str:
     return " ".join([type(outcome).__name__.lower(), *values])
 
 
-def write_record(record: Record) -> str:
+def write_record(record: EventRecord) -> str:
     words = [f"{record.revision} at {record.cluster_ms}: {record.kind} {record.token}"]
     words.append(",".join(record.keys))
     for name in ("owner", "mode", "limit", "waited_ms", "held_ms", "ended", "operator", "reason"):

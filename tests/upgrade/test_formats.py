@@ -11,7 +11,7 @@ import pytest
 from holdfast.table import Limits, Machine, check_invariants, decode_entry, peek_format_level
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-from holdfast.table.limits import LIMITS_ADDED_LATER, digest
+from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits
 from holdfast.table.operations import Malformed
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
@@ -63,9 +63,9 @@ def test_the_frames_of_a_connection_are_understood(level: int) -> None:
     dialer, acceptor = told["hello of the dialer"], told["hello of the acceptor"]
     assert frames.parse_hello(dialer)[:3] == ("kept", "n1", "n2")
     assert frames.parse_hello(acceptor)[:3] == ("kept", "n2", "n1")
-    proof = frames.compute_proof(kept.SECRET, b"acceptor", dialer, acceptor)
+    proof = frames.compute_handshake_hmac(kept.SECRET, b"acceptor", dialer, acceptor)
     assert proof == told["proof of the acceptor"]
-    key = frames.compute_proof(kept.SECRET, b"dialer key", dialer, acceptor)
+    key = frames.compute_handshake_hmac(kept.SECRET, b"dialer key", dialer, acceptor)
     said = {
         name: frames.verify_frame(key, sequence, told[name][frames.LENGTH_PREFIX.size :])
         for name, sequence in (
@@ -74,7 +74,7 @@ def test_the_frames_of_a_connection_are_understood(level: int) -> None:
             ("forwarded operations", 1),
         )
     }
-    assert frames.decode_verdict(said["verdict"]).code == "accepted"
+    assert frames.decode_handshake_verdict(said["verdict"]).code == "accepted"
     kind, understood = frames.decode_body(said["messages"], ENTRY_BYTES_MAX)
     assert kind == frames.KIND_RAFT
     packed = [msgpack.packb(messages.encode(each)) for each in understood]
@@ -98,7 +98,7 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
     """Journal and snapshot together give the locks that were held when the nodes were stopped."""
     kept.unpack_directories(level, tmp_path)
     directory = tmp_path / "data" / node
-    found = verification.inspect_journal(directory)
+    found = verification.read_verified_journal(directory)
     assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
     newest = max(path for path in directory.iterdir() if path.name.startswith("snapshot-"))
     assert compaction.inspect_snapshot(newest)["holds"]
@@ -120,8 +120,8 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
 def test_the_digest_of_the_limits_is_that_of_the_first_release(level: int) -> None:
     """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`; defaults never change."""
     del level
-    assert digest(Limits()).hex() == DIGEST_OF_THE_DEFAULTS
-    assert digest(Limits(waiters_max=7)) != digest(Limits())
+    assert hash_limits(Limits()).hex() == DIGEST_OF_THE_DEFAULTS
+    assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
     assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)
 
 

@@ -182,17 +182,17 @@ def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
     batcher = Batcher(lambda: 0)
     batcher.begin_term(3)
 
-    def next_entry(commit_index: int, *, raises: bool) -> bytes | None:
-        return batcher.next_entry(
+    def build_next_entry_if_due(commit_index: int, *, raises: bool) -> bytes | None:
+        return batcher.build_next_entry_if_due(
             3, last_index=8, commit_index=commit_index, has_deadlines=False, level=2, raises=raises
         )
 
-    assert next_entry(8, raises=False) is None
-    entry = next_entry(8, raises=True)
+    assert build_next_entry_if_due(8, raises=False) is None
+    entry = build_next_entry_if_due(8, raises=True)
     assert entry is not None
     assert peek_format_level(entry) == 2
-    assert next_entry(8, raises=True) is None
-    assert next_entry(9, raises=True) is not None
+    assert build_next_entry_if_due(8, raises=True) is None
+    assert build_next_entry_if_due(9, raises=True) is not None
 
 
 async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster: Cluster) -> None:

@@ -13,7 +13,7 @@ from holdfast.table import Entry, FormatLevelRange, Limits, Machine, encode_entr
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
 
-PARAMETERS = compaction.job_parameters(Limits())
+PARAMETERS = compaction.serialize_limits(Limits())
 FIELDS_OF_THE_FIRST_VERSION = {
     *("data_dir", "directory_id", "cluster", "base", "index", "term", "output", "parameters"),
 }

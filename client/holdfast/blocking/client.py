@@ -33,7 +33,7 @@ from holdfast.options import (
     lock_options,
 )
 from holdfast.runtime import forks
-from holdfast.runtime.contexts import ThreadHolder
+from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
@@ -124,7 +124,7 @@ class Client(BlockingClusterCalls):
         # Reentrant: a signal handler may need it while it is held.
         self._starting = threading.RLock()
         self._local = threading.local()
-        forks.on_fork(self)
+        forks.register_for_fork_reset(self)
 
     @overload
     def lock(
@@ -316,7 +316,9 @@ class Client(BlockingClusterCalls):
         record = record_acquire(thread.client._holds.client, key)
         return thread.run(
             thread.client._acquire_manual(key, wait, max_hold, holder, record),
-            undo_result=lambda got: thread.client._release_manual(key, holder) if got else None,
+            undo_result=lambda got: (
+                thread.client._release_manual_grant_by_key(key, holder) if got else None
+            ),
         )
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
@@ -445,10 +447,12 @@ class Client(BlockingClusterCalls):
         """Return the object that identifies the calling thread as a lock holder."""
         holder: object = getattr(self._local, "holder", None)
         if holder is None:
-            holder = self._local.holder = ThreadHolder()
+            holder = self._local.holder = ThreadHolderIdentity()
             # Only the thread refers to it, so it is collected when the thread ends.
             self._local.life = life = _ThreadExitSentinel()
-            weakref.finalize(life, _thread_ended, weakref.ref(self), holder).atexit = False
+            weakref.finalize(
+                life, _warn_if_dead_thread_holds_locks, weakref.ref(self), holder
+            ).atexit = False
         return holder
 
     def _forked(self) -> None:
@@ -465,7 +469,7 @@ class _ThreadExitSentinel:
     """A thread-local sentinel whose garbage collection signals that its thread has ended."""
 
 
-def _thread_ended(client_ref: weakref.ref[Client], holder: object) -> None:
+def _warn_if_dead_thread_holds_locks(client_ref: weakref.ref[Client], holder: object) -> None:
     client = client_ref()
     thread = None if client is None else client._thread
     if thread is not None and thread.is_in_this_process:

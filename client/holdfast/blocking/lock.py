@@ -23,7 +23,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 G = TypeVar("G", bound=Grant)
 
 
-class Acquirer(Protocol):
+class LockClientProtocol(Protocol):
     """The client operations that a blocking lock needs."""
 
     def _ensure_loop_thread(self) -> LoopThread: ...
@@ -37,7 +37,9 @@ class BlockingLock(Generic[G]):
     The object can be reused after its block has ended, but not by two blocks at once.
     """
 
-    def __init__(self, client: Acquirer, keys: tuple[str, ...], options: LockOptions) -> None:
+    def __init__(
+        self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
+    ) -> None:
         self._client = client
         self._keys = keys
         self._options = options
@@ -99,7 +101,7 @@ class BlockingLock(Generic[G]):
         self._in_use.release()
         if exc is not None:
             grant._record_block_error(exc)
-        lost = grant._lost_error()
+        lost = grant._build_error_if_lost()
         if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
             thread.run(thread.client._release(grant))
         if lost is None:
@@ -111,7 +113,7 @@ class BlockingLock(Generic[G]):
 
     def __reduce__(
         self,
-    ) -> tuple[type[BlockingLock[G]], tuple[Acquirer, tuple[str, ...], LockOptions]]:
+    ) -> tuple[type[BlockingLock[G]], tuple[LockClientProtocol, tuple[str, ...], LockOptions]]:
         if self._entered is not None:
             raise TypeError(NOT_PICKLABLE_MESSAGE)
         return type(self), (self._client, self._keys, self._options)

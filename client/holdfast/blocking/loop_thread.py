@@ -241,7 +241,7 @@ _threads: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()
 """All event loop threads, including stopping ones. The process waits for them at exit so that their locks are released."""
 
 
-def _stop_all() -> None:
+def _close_all_clients_at_exit() -> None:
     """Close all blocking clients at process exit, so that their locks are released before the TTL.
 
     The clients stop concurrently and share one timeout, in case the cluster does not respond.
@@ -255,4 +255,4 @@ def _stop_all() -> None:
         each.stop(max(give_up_at - clock.now(), 0.0))
 
 
-atexit.register(_stop_all)
+atexit.register(_close_all_clients_at_exit)

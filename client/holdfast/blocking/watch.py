@@ -24,7 +24,7 @@ class BlockingWatch:
         self._thread = core
         self._watch = watch
         self._timeout = timeout
-        forks.on_fork(self)
+        forks.register_for_fork_reset(self)
 
     def _forked(self) -> None:
         """Keep a forked child from garbage-collecting, and so closing, the parent's connection."""

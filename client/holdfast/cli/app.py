@@ -16,7 +16,7 @@ import click
 from holdfast._version import __version__
 from holdfast.cli import commands, exit_codes
 from holdfast.cli.arguments import UTF8_TEXT
-from holdfast.cli.errors import require_extras
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.help_format import WIDTH_MAX, HelpContext
 from holdfast.cli.output import fail, redirect_to_devnull
 
@@ -81,9 +81,9 @@ class _LazyCommands(Mapping[str, click.Command]):
         if module := self._client_modules.get(name):
             loaded = getattr(importlib.import_module(f"{commands.__name__}.{module}"), module)
         else:
-            with require_extras("server"):
+            with explain_missing_extras("server"):
                 loaded = self._entry_points[name].load()
-        _apply_defaults(loaded)
+        _install_help_and_utf8_checks(loaded)
         return loaded
 
     def __iter__(self) -> Iterator[str]:
@@ -137,7 +137,7 @@ def command() -> None:
     pass
 
 
-def _apply_defaults(each: click.Command) -> None:
+def _install_help_and_utf8_checks(each: click.Command) -> None:
     """Give a command and its subcommands the shared help formatter and UTF-8 argument validation."""
     each.context_class = HelpContext
     for parameter in each.params:
@@ -145,4 +145,4 @@ def _apply_defaults(each: click.Command) -> None:
             parameter.type = UTF8_TEXT
     if isinstance(each, click.Group):
         for below in each.commands.values():
-            _apply_defaults(below)
+            _install_help_and_utf8_checks(below)

@@ -96,7 +96,7 @@ async def run_child(
         group = process.pid
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
-        with relay.forward_to_group(group), _run_in_foreground(group):
+        with relay.forward_to_group(group), _give_terminal_to_group(group):
             try:
                 return await asyncio.shield(ended)
             except asyncio.CancelledError:
@@ -145,7 +145,7 @@ def _ignore_sigtstp() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _run_in_foreground(group: int) -> Iterator[None]:
+def _give_terminal_to_group(group: int) -> Iterator[None]:
     """Make a process group the terminal's foreground group, so that it receives input and Ctrl-C.
 
     Does nothing if there is no terminal or this process runs in the background.

@@ -11,7 +11,7 @@ import click
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.cli.errors import Result, run_async
+from holdfast.cli.errors import Result, run_coroutine_or_exit
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail
 from holdfast.connection.credentials import (
@@ -23,7 +23,7 @@ from holdfast.connection.credentials import (
     Credentials,
     build_credentials,
 )
-from holdfast.stores.address import parse_store
+from holdfast.stores.address import parse_store_address
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 """URLs of the default local cluster that `holdfast up` starts."""
@@ -93,7 +93,7 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
             exit_codes.USAGE,
         )
     try:
-        is_cluster = parse_store(endpoints) is None
+        is_cluster = parse_store_address(endpoints) is None
         credentials = load_credentials() if is_cluster else Credentials()
         return holdfast.connect(
             endpoints, ttl=ttl, owner=owner, timeout=REQUEST_TIMEOUT_SECONDS, **credentials.keywords
@@ -108,7 +108,7 @@ def require_cluster_address(endpoints: str) -> None:
     A malformed address is left for the caller to report.
     """
     try:
-        is_store = parse_store(endpoints) is not None
+        is_store = parse_store_address(endpoints) is not None
     except ModuleNotFoundError:
         is_store = True  # a store whose extra is not installed
     except ValueError:
@@ -131,7 +131,7 @@ def default_owner() -> str:
     return f"{socket.gethostname()}:{os.getpid()}"
 
 
-def call_client(
+def call_client_or_exit(
     endpoints: str, call: Callable[[holdfast.AsyncClient], Awaitable[Result]]
 ) -> Result:
     """Connect, make one client call and return its result, or print the error and exit."""
@@ -140,4 +140,4 @@ def call_client(
         async with connect(endpoints) as client:
             return await call(client)
 
-    return run_async(connect_and_call())
+    return run_coroutine_or_exit(connect_and_call())

@@ -64,7 +64,7 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     `now_ms` is Unix time in milliseconds, used only for certificate expiry.
     """
     findings: list[Finding] = []
-    findings += _check_responses(second)
+    findings += _check_nodes_respond(second)
     non_members = find_non_members(second)
     findings += _report_non_members(non_members)
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
@@ -73,12 +73,12 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
             findings += check(second)
         findings += _check_clock_drift(first, second)
         findings += _check_certificates(second, now_ms)
-        findings += _check_stability(first, second)
+        findings += _check_leader_changes_and_stalls(first, second)
     order = {"bad": 0, "warning": 1, "ok": 2}
     return sorted(findings, key=lambda finding: order[finding.severity])
 
 
-def _check_responses(poll: ClusterPoll) -> list[Finding]:
+def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
     findings = [
         Finding(
             "answers",
@@ -133,7 +133,7 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
     return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
 
 
-def _check_data_directories(poll: ClusterPoll) -> list[Finding]:
+def _check_wiped_data_directories(poll: ClusterPoll) -> list[Finding]:
     """Report nodes that their peers reject because they restarted with an empty data directory."""
     seen = "the node lost its data directory, so its peers reject it"
     return [
@@ -321,7 +321,7 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
     return findings or [Finding("disk", "ok", _node_names(poll), seen)]
 
 
-def _check_done_records(poll: ClusterPoll) -> list[Finding]:
+def _check_stored_result_limits(poll: ClusterPoll) -> list[Finding]:
     """Warn if the stored results of completed work approach their limits.
 
     Older nodes do not report their limits.
@@ -346,7 +346,7 @@ def _check_done_records(poll: ClusterPoll) -> list[Finding]:
     return [Finding("done records", "warning", (), seen, advice)]
 
 
-def _check_settings(poll: ClusterPoll) -> list[Finding]:
+def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
     findings = []
     names = sorted({name for report in poll.reports for name in report.raw["settings"]})
     for name in names:
@@ -446,7 +446,7 @@ def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
     return [Finding("certificates", "ok", _node_names(poll), seen)]
 
 
-def _check_stability(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
+def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
     """Report leader changes and process stalls that occurred between two polls."""
     findings = []
     before = first.by_node
@@ -471,7 +471,7 @@ def _node_names(poll: ClusterPoll) -> tuple[str, ...]:
 
 _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_cluster_id,
-    _check_data_directories,
+    _check_wiped_data_directories,
     _check_leader,
     _check_quorum,
     _check_peer_connections,
@@ -479,8 +479,8 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_versions,
     _check_format_levels,
     _check_disks,
-    _check_done_records,
-    _check_settings,
+    _check_stored_result_limits,
+    _check_settings_match,
 )
 
 

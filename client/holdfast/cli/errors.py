@@ -24,15 +24,15 @@ _AUTHENTICATION_HINT: Final = (
 )
 
 
-def run_async(main: Coroutine[Any, Any, Result]) -> Result:
+def run_coroutine_or_exit(main: Coroutine[Any, Any, Result]) -> Result:
     """Run a command's coroutine, turning a Holdfast error into a message and an exit code."""
     try:
         return asyncio.run(main)
     except holdfast.HoldfastError as error:
-        raise click.exceptions.Exit(report_error(error)) from error
+        raise click.exceptions.Exit(print_error_and_get_exit_code(error)) from error
 
 
-def report_error(error: holdfast.HoldfastError) -> int:
+def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
     """Print a Holdfast error and return the matching process exit code."""
     if isinstance(error, holdfast.NotAllowed) and error.code == Code.UNAUTHENTICATED:
         print_notice(f"{error.code}: {_AUTHENTICATION_HINT}")
@@ -48,7 +48,7 @@ def report_error(error: holdfast.HoldfastError) -> int:
 
 
 @contextlib.contextmanager
-def fail_on(error_type: type[Exception]) -> Iterator[None]:
+def exit_on_exception(error_type: type[Exception]) -> Iterator[None]:
     """Print an exception of the given type and exit with code 1."""
     try:
         yield
@@ -57,7 +57,7 @@ def fail_on(error_type: type[Exception]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def require_extras(extras: str, feature: str = "this command") -> Iterator[None]:
+def explain_missing_extras(extras: str, feature: str = "this command") -> Iterator[None]:
     """Turn a failed import into a usage error that names the package extras to install."""
     try:
         yield

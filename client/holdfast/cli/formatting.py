@@ -25,7 +25,7 @@ def format_mode(mode: str, limit: int | None) -> str:
 def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
     """Yield lines that describe a key's holders, waiters, checkpoint and previous holder."""
     if lock.closed is not None:
-        yield f"{lock.key}: {format_closure(lock.closed)}"
+        yield f"{lock.key}: {format_closed_key_reason(lock.closed)}"
     elif not lock.holders:
         yield f"{lock.key}: nobody holds it"
     for holder in lock.holders:
@@ -48,7 +48,7 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
         yield f"  before: {format_previous_hold(lock.previous)}"
 
 
-def describe_end(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
+def describe_ending(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
     """Return one word for how a lock hold ended, such as "released", "expired" or "failed".
 
     The API reports a failed hold as released, with a flag.
@@ -72,24 +72,24 @@ def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
     yield f"  not done, run it again:  {command}"
 
 
-def format_closure(closed: holdfast.Closure) -> str:
+def format_closed_key_reason(closed: holdfast.Closure) -> str:
     """Describe why a key cannot be acquired: its work is done or in doubt, or a delay applies."""
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
     if closed.by == "done":
         return f"done (token {closed.token}), remembered{left}: {closed.result}"
     if closed.by == "in_doubt":
-        return f"in doubt: its last hold (token {closed.token}) {describe_end(closed)}; closed until it is recovered or resolved"
-    return f"closed{left}: its last hold (token {closed.token}) {describe_end(closed)}"
+        return f"in doubt: its last hold (token {closed.token}) {describe_ending(closed)}; closed until it is recovered or resolved"
+    return f"closed{left}: its last hold (token {closed.token}) {describe_ending(closed)}"
 
 
 def format_previous_hold(previous: holdfast.Previous) -> str:
     """Describe how the previous hold of a lock ended."""
     floor = "" if previous.floor is None else f", floor {previous.floor}"
     resolved = ", resolved" if previous.resolved else ""
-    return f"token {previous.token}, {describe_end(previous)}{floor}{resolved}"
+    return f"token {previous.token}, {describe_ending(previous)}{floor}{resolved}"
 
 
-def format_record(record: holdfast.Record) -> str:
+def format_history_event(record: holdfast.Record) -> str:
     """Format one history event as a line, with the leader's timestamp."""
     words = [record.at.isoformat(timespec="milliseconds"), record.kind, f"token {record.token}"]
     words.append(", ".join(record.keys))
@@ -102,7 +102,7 @@ def format_record(record: holdfast.Record) -> str:
     if record.kind == "resolved":
         words.append("marked done" if record.marked_done else "reopened")
     elif record.ended is not None:
-        words.append(describe_end(record))
+        words.append(describe_ending(record))
     if record.held is not None:
         words.append(f"after {record.held:.3f} s")
     if record.operator is not None:

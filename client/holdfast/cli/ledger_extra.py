@@ -8,18 +8,18 @@ from __future__ import annotations
 import importlib
 
 from holdfast.cli import exit_codes
-from holdfast.cli.errors import require_extras
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.output import fail
 from holdfast.fencing import Stale
 
 
-def require_ledger() -> None:
+def require_ledger_extra() -> None:
     """Exit with installation advice if the `ledger` extra is missing."""
-    with require_extras("ledger", "--ledger"):
+    with explain_missing_extras("ledger", "--ledger"):
         importlib.import_module("holdfast_ledger")
 
 
-def raise_ledger_floor(url: str, key: str, floor: int) -> bool:
+def raise_ledger_minimum_fence(url: str, key: str, floor: int) -> bool:
     """Make the ledger at `url` reject fencing tokens below `floor` for `key`.
 
     Returns False if the ledger has already seen a newer token, which has the same effect. Exits if the update fails.

@@ -23,8 +23,8 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.child import SignalRelay, run_child
 from holdfast.cli.connection import connect
-from holdfast.cli.errors import report_error
-from holdfast.cli.formatting import describe_end, format_resolve_command
+from holdfast.cli.errors import print_error_and_get_exit_code
+from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice
 from holdfast.options import LockKeywords
@@ -39,7 +39,7 @@ WAIT_NOTICE_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class LockRequest:
+class LockCommandArguments:
     """The parsed arguments of `holdfast lock` or `holdfast elect`.
 
     Durations are in seconds; a `wait` of None waits indefinitely.
@@ -96,7 +96,7 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
     return command[1:]
 
 
-async def run_under_lock(request: LockRequest) -> int:
+async def run_under_lock(request: LockCommandArguments) -> int:
     """Run the requested command under its lock, handling signals, and return the exit code."""
     interrupted_by: list[signal.Signals] = []
     ended: list[int] = []
@@ -115,7 +115,9 @@ async def run_under_lock(request: LockRequest) -> int:
             return ended[-1] if ended else 128 + interrupted_by[0]
 
 
-async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list[int]) -> int:
+async def _acquire_and_run(
+    request: LockCommandArguments, relay: SignalRelay, ended: list[int]
+) -> int:
     """Acquire the lock, run the child command, release the lock, and return the exit code.
 
     Cancellation during the wait withdraws the request from the queue. The exit code is appended to `ended` as soon as
@@ -147,7 +149,7 @@ async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list
             return ended[-1]
     except OSError as error:
         print_notice(
-            f"cannot run {request.command[0]!r} under {request.key!r}: {error.strerror}{_shell_hint(request.command)}"
+            f"cannot run {request.command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(request.command)}"
         )
         return (
             exit_codes.NOT_FOUND
@@ -159,14 +161,14 @@ async def _acquire_and_run(request: LockRequest, relay: SignalRelay, ended: list
             print_notice(_describe_conflict(request.key, error))
         return request.conflict_exit_code
     except holdfast.HoldfastError as error:
-        code = _avoid_conflict_exit_code(error, report_error(error))
+        code = _avoid_conflict_exit_code(error, print_error_and_get_exit_code(error))
         # Only a lost lock replaces the command's own exit code. A release without response does not undo its work.
         return ended[-1] if ended and not isinstance(error, holdfast.LockLost) else code
     finally:
         notice_timer.cancel()
 
 
-def _print_wait_notice(request: LockRequest) -> None:
+def _print_wait_notice(request: LockCommandArguments) -> None:
     """Report that the command is waiting for the lock, if standard error is a terminal."""
     if sys.stderr.isatty() and not request.quiet:
         show_command = f"holdfast show {shlex.quote(request.key)}"
@@ -186,7 +188,7 @@ def _avoid_conflict_exit_code(error: holdfast.HoldfastError, code: int) -> int:
     return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
 
 
-def _shell_hint(command: tuple[str, ...]) -> str:
+def _suggest_shell_wrapper(command: tuple[str, ...]) -> str:
     """Return a hint to use `sh -c` if the command looks like a quoted shell line, which `consul lock` accepts."""
     is_line = len(command) == 1 and " " in command[0]
     return "; to run a shell command line, use: -- sh -c '...'" if is_line else ""
@@ -206,7 +208,7 @@ def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, st
         "HOLDFAST_LOCK": key,
         "HOLDFAST_TOKEN": str(grant.token),
         "HOLDFAST_DEADLINE": f"{deadline:.3f}",
-        "HOLDFAST_PREVIOUS": "" if grant.previous is None else describe_end(grant.previous),
+        "HOLDFAST_PREVIOUS": "" if grant.previous is None else describe_ending(grant.previous),
     }
 
 

@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Final, NoReturn, TextIO
 
 import click
 
-from holdfast.reading.escaping import escaped, escaped_json, escaped_lines
+from holdfast.reading.escaping import (
+    escape_keeping_newlines,
+    escape_unprintable,
+    escape_unprintable_in_json,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -25,7 +29,7 @@ UNLIMITED_WIDTH: Final = 10_000
 
 def print_notice(message: str) -> None:
     """Print a one-line diagnostic to standard error, escaping control characters."""
-    _write_stderr(f"holdfast: {escaped(message)}")
+    _write_stderr(f"holdfast: {escape_unprintable(message)}")
 
 
 def _write_stderr(text: str) -> None:
@@ -48,18 +52,18 @@ def redirect_to_devnull(stream: TextIO) -> None:
 
 def print_line(line: str) -> None:
     """Print a line to standard output, escaping control characters that other users may have supplied."""
-    click.echo(escaped(line))
+    click.echo(escape_unprintable(line))
 
 
 def fail(message: str, exit_code: int) -> NoReturn:
     """Print an error message to standard error and exit with `exit_code`."""
-    _write_stderr(f"holdfast: {escaped_lines(message)}")
+    _write_stderr(f"holdfast: {escape_keeping_newlines(message)}")
     raise click.exceptions.Exit(exit_code)
 
 
 def print_json(value: object) -> None:
     """Print a value as one line of JSON."""
-    click.echo(escaped_json(json.dumps(value, ensure_ascii=False)))
+    click.echo(escape_unprintable_in_json(json.dumps(value, ensure_ascii=False)))
 
 
 def print_fields(fields: Mapping[str, object]) -> None:

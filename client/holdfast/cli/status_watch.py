@@ -106,7 +106,7 @@ def format_status_line(before: ReportsByUrl, now: ReportsByUrl) -> str:
         for each in collect_reports(now).reports
     ]
     nodes += [
-        f"{url} {summarize_error(error)}"
+        f"{url} {error_code_or_unreachable(error)}"
         for url, error in collect_reports(now).errors_by_url.items()
     ]
     return "; ".join([format_summary(before, now), *nodes])
@@ -133,7 +133,9 @@ def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
                 Text(url),
             )
         else:
-            table.add_row("-", Text(summarize_error(response), style="red"), *("-",) * 6, Text(url))
+            table.add_row(
+                "-", Text(error_code_or_unreachable(response), style="red"), *("-",) * 6, Text(url)
+            )
     return table
 
 
@@ -153,7 +155,7 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     }
 
 
-def summarize_error(error: holdfast.HoldfastError) -> str:
+def error_code_or_unreachable(error: holdfast.HoldfastError) -> str:
     """Return the error code with which a node rejected a request, or "unreachable"."""
     return error.code if isinstance(error, holdfast.Refused) and error.code else "unreachable"
 

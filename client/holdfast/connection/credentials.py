@@ -183,7 +183,9 @@ def parse_bearer_token(data: bytes) -> str:
     The `ValueError` for an invalid token never contains the token.
     """
     try:
-        return _validate_token(small_files.strip_secret(data).decode("utf-8", "surrogateescape"))
+        return _validate_token(
+            small_files.strip_bom_and_whitespace(data).decode("utf-8", "surrogateescape")
+        )
     except NotText as error:
         raise ValueError(f"the bearer token {error}") from None
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 
 
-def error_status(response: Response) -> int:
+def http_status_of_error(response: Response) -> int:
     """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
     return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
 
@@ -32,7 +32,7 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
     if (other := build_acquire_error(code, body, keys)) is not None:
         return other
     message = f"{code}: {detail}"
-    status = error_status(response)
+    status = http_status_of_error(response)
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         field = body.get("field")
         return errors.BadRequest(message, code=code, detail=detail, status=status, field=field)

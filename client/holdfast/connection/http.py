@@ -26,7 +26,7 @@ from holdfast.connection.transport import (
 )
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
 
 if TYPE_CHECKING:
@@ -65,9 +65,9 @@ CONNECTIONS_MAX: Final = {
 
 _POOL_BY_REQUEST: Final[dict[type[Request], PoolKind]] = {
     bodies.AcquireBody: PoolKind.ACQUIRE,
-    bodies.OpenBody: PoolKind.RENEW,
+    bodies.OpenSessionBody: PoolKind.RENEW,
     RenewBody: PoolKind.RENEW,
-    CloseBody: PoolKind.RENEW,
+    CloseSessionBody: PoolKind.RENEW,
 }
 
 PROBLEM_BYTES_MAX: Final = 64 * 1024
@@ -155,7 +155,7 @@ class HttpTransport:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
-            raise _attempt_error(endpoint, error, seconds) from error
+            raise _classify_request_error(endpoint, error, seconds) from error
 
     async def _probe_tls(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float
@@ -217,12 +217,12 @@ class HttpTransport:
                         reply.content_type, await _read_body(reply, PROBLEM_BYTES_MAX)
                     )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _attempt_error(endpoint, error, seconds) from error
+            raise _classify_request_error(endpoint, error, seconds) from error
         raise error_from_response(
             response_from_http(reply.status, body, self._clock.now(), endpoint)
         )
 
-    def stream_session(self) -> aiohttp.ClientSession:
+    def long_lived_http_session(self) -> aiohttp.ClientSession:
         """Return the aiohttp session for long-lived connections."""
         return self._session(PoolKind.STREAM)
 
@@ -285,7 +285,9 @@ def response_from_http(
     return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
-def _attempt_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
+def _classify_request_error(
+    endpoint: str, error: Exception, seconds: float
+) -> NotSent | NoResponse:
     if isinstance(error, connect_errors.CONNECT_ERRORS):
         return connect_errors.classify_connect_error(endpoint, error)
     if isinstance(error, TimeoutError):

@@ -53,7 +53,7 @@ class Outbox:
             len(waiting) <= self.operations_max
             and ARRAY_HEADER_BYTES + sum(map(len, waiting.values())) <= self.bytes_max
         )
-        frame = waiting.copy() if do_all_fit else self._fill_frame()
+        frame = waiting.copy() if do_all_fit else self._oldest_requests_that_fit()
         for number in frame:
             del waiting[number]
         self._record_sent(frame.keys())
@@ -82,7 +82,7 @@ class Outbox:
         if calls:
             self._in_flight.append(calls)
 
-    def _fill_frame(self) -> dict[int, bytes]:
+    def _oldest_requests_that_fit(self) -> dict[int, bytes]:
         """Return the oldest requests that fit in one frame.
 
         A request that exceeds the frame size by itself is refused, because sending it would close the connection.

@@ -67,7 +67,7 @@ class PendingCall(msgspec.Struct, eq=False):
         try:
             return decode_response(result, request, self.sent_at, endpoint)
         except (AttributeError, ValueError, LookupError, TypeError) as error:
-            return self._decode_failure(error)
+            return self._unreadable_response_failure(error)
 
     def decode_grant(
         self, result: Entry | NotSent | NoResponse, key: str
@@ -94,9 +94,9 @@ class PendingCall(msgspec.Struct, eq=False):
             )
             return tuple.__new__(Granted, parts)  # skips the Python-level constructor
         except (ValueError, LookupError, TypeError) as error:
-            return self._decode_failure(error)
+            return self._unreadable_response_failure(error)
 
-    def _decode_failure(self, error: Exception) -> FailedAttempt:
+    def _unreadable_response_failure(self, error: Exception) -> FailedAttempt:
         unreadable = NoResponse(f"{self.endpoint} sent a response that cannot be read")
         unreadable.__cause__ = error
         return FailedAttempt(self.endpoint, unreadable)

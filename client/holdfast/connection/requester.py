@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast import wire
 from holdfast.connection import retry
-from holdfast.connection.error_responses import error_status
+from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import (
     FailedAttempt,
@@ -31,7 +31,7 @@ from holdfast.errors import (
 from holdfast.protocol.requests import Request
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
-from holdfast.runtime.values import value
+from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -77,7 +77,7 @@ class RetryState:
     """The number of other endpoints that were unreachable too."""
 
 
-@value
+@hashable_dataclass
 class FinalResponse:
     """The definite response to a request, and whether an earlier attempt may have taken effect."""
 
@@ -104,7 +104,7 @@ class Requester:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
 
         Returns None if no stream can take it now. In that case, or if the attempt fails, call `request` or
-        `request_with_wait`, and pass the failed outcome as `first`.
+        `send_waiting_acquire`, and pass the failed outcome as `first`.
         """
         streams: Mapping[str, StreamConnection] | None = getattr(
             self.transport, "connections", None
@@ -152,7 +152,9 @@ class Requester:
                 outcome = _classify_transport_error(error)
             else:
                 self.has_responded = True
-                failed = None if response.code is None else _retryable_failure(endpoint, response)
+                failed = (
+                    None if response.code is None else _failure_if_retryable(endpoint, response)
+                )
                 if failed is None:
                     return FinalResponse(response, state is not None and state.may_have_acted)
                 outcome = failed
@@ -161,9 +163,9 @@ class Requester:
             on_failure(outcome.message)
             if ended is not None and ended.done():
                 give_up_at = -math.inf
-            await self._back_off(state, outcome, endpoint, give_up_at)
+            await self._fail_over_and_back_off(state, outcome, endpoint, give_up_at)
 
-    async def request_with_wait(
+    async def send_waiting_acquire(
         self,
         request_for: Callable[[int], Request],
         *,
@@ -191,7 +193,9 @@ class Requester:
                     left = max(wait_until - self.clock.now(), 0.0)
                     wait_ms = capped_wait_ms(left)
                     newest = asyncio.create_task(
-                        self._attempt(endpoint, request_for(wait_ms), left + request_timeout)
+                        self._send_once_and_classify(
+                            endpoint, request_for(wait_ms), left + request_timeout
+                        )
                     )
                     pending.append(newest)
                     resend_at = self.clock.now() + (
@@ -209,9 +213,11 @@ class Requester:
                     state.last_error = f"{endpoint} did not respond"
                     endpoint = self.endpoints.after(endpoint)
                     if self.clock.now() >= give_up_at:
-                        _give_up(state)
+                        _raise_retries_exhausted(state)
                 else:
-                    await self._back_off(state, outcome, endpoint, give_up_at, wait_until)
+                    await self._fail_over_and_back_off(
+                        state, outcome, endpoint, give_up_at, wait_until
+                    )
                     endpoint = self.endpoints.current
         finally:
             for task in pending:
@@ -240,7 +246,7 @@ class Requester:
         finally:
             timer.cancel()
 
-    async def _attempt(
+    async def _send_once_and_classify(
         self, endpoint: str, request: Request, seconds: float
     ) -> Response | _RetryableFailure:
         try:
@@ -250,10 +256,10 @@ class Requester:
         return (
             response
             if response.code is None
-            else _retryable_failure(endpoint, response) or response
+            else _failure_if_retryable(endpoint, response) or response
         )
 
-    async def _back_off(
+    async def _fail_over_and_back_off(
         self,
         state: RetryState,
         failed: _RetryableFailure,
@@ -275,7 +281,7 @@ class Requester:
         leave(endpoint)
         if give_up_at < math.inf and self._should_fail_fast(state, failed):
             state.others = len(self.endpoints) - 1
-            _give_up(state)
+            _raise_retries_exhausted(state)
         now = self.clock.now()
         delay = retry.next_retry_delay(
             self.policy,
@@ -288,7 +294,7 @@ class Requester:
             retry_after=failed.retry_after,
         )
         if delay is None:
-            _give_up(state)
+            _raise_retries_exhausted(state)
         if delay > 0:
             end_of_wait = max(wait_until, now + self.policy.backoff_first)
             await self.clock.sleep_until(min(now + delay, end_of_wait))
@@ -318,7 +324,7 @@ def _classify_first_attempt(first: Response | FailedAttempt) -> Response | _Retr
             if isinstance(first.error, ResponseTimeout)
             else _classify_transport_error(first.error)
         )
-    return first if first.code is None else _retryable_failure(first.endpoint, first) or first
+    return first if first.code is None else _failure_if_retryable(first.endpoint, first) or first
 
 
 def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
@@ -329,7 +335,7 @@ def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
     )
 
 
-def _retryable_failure(endpoint: str, response: Response) -> _RetryableFailure | None:
+def _failure_if_retryable(endpoint: str, response: Response) -> _RetryableFailure | None:
     """Return the failure to retry for an error response, or None if the response is definite."""
     code = response.code
     message = f"{endpoint}: {code}: {response.body.get('detail', '')}"
@@ -340,7 +346,7 @@ def _retryable_failure(endpoint: str, response: Response) -> _RetryableFailure |
         return _RetryableFailure(
             FailureKind.REFUSED, message, after, code == wire.Code.OVERLOADED, is_lasting
         )
-    if code == wire.Code.UNKNOWN_OUTCOME or error_status(response) >= 500:
+    if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(response) >= 500:
         return _RetryableFailure(FailureKind.UNKNOWN, message)
     return None
 
@@ -350,12 +356,12 @@ def capped_wait_ms(seconds: float) -> int:
     return wire.WAIT_MS_MAX if seconds * 1000 >= wire.WAIT_MS_MAX else math.ceil(seconds * 1000)
 
 
-def wait_attempt_timeout(seconds: float) -> float:
+def waiting_acquire_timeout(seconds: float) -> float:
     """Return the timeout for one attempt of an acquire that may wait for `seconds`."""
     return min(RESEND_INTERVAL_SECONDS, seconds)
 
 
-def _give_up(state: RetryState) -> NoReturn:
+def _raise_retries_exhausted(state: RetryState) -> NoReturn:
     before = f"; before: {state.refused}" if state.refused not in ("", state.last_error) else ""
     message = f"last: {state.last_error}{before}"
     if state.may_have_acted:

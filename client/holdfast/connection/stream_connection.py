@@ -171,7 +171,7 @@ class StreamConnection:
             self._is_scheduled = True
             self.loop.call_soon(self._wake_writer)
         if give_up_at < self._timer_at:
-            self._set_timer(give_up_at)
+            self._schedule_call_timeout(give_up_at)
         return sent
 
     def forget(self, sent: PendingCall) -> None:
@@ -192,11 +192,11 @@ class StreamConnection:
         """Close the connection as soon as all pending calls have their responses."""
         self._is_retired = True
         if not self._pending:
-            self._shut_down("the client switched to another endpoint")
+            self._close_and_fail_pending("the client switched to another endpoint")
 
     async def aclose(self) -> None:
         """Close the connection and wait for its tasks to finish."""
-        self._shut_down("the client was closed")
+        self._close_and_fail_pending("the client was closed")
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     # -- watches
@@ -236,7 +236,7 @@ class StreamConnection:
     def close_if_silent_since(self, since: float) -> None:
         """Close the connection if the node has sent nothing since the given time."""
         if self._last_received_at < since:
-            self._shut_down("the node stopped responding")
+            self._close_and_fail_pending("the node stopped responding")
 
     def _dispatch_watch_message(self, entry: Entry) -> None:
         """Deliver a message to its watch listener. Responses to abandoned calls also end here, and are dropped."""
@@ -290,9 +290,9 @@ class StreamConnection:
                 while frame := self._outbox.next_frame():
                     await socket.send_bytes(frame)
         except (aiohttp.ClientError, OSError) as error:
-            self._shut_down(f"{type(error).__name__}: {error}")
+            self._close_and_fail_pending(f"{type(error).__name__}: {error}")
         except asyncio.CancelledError:
-            self._shut_down(CANCELLED_REASON)
+            self._close_and_fail_pending(CANCELLED_REASON)
             raise
 
     def _wake_writer(self) -> None:
@@ -316,7 +316,7 @@ class StreamConnection:
             while True:
                 message = await socket.receive()
                 if message.type is not aiohttp.WSMsgType.BINARY:
-                    self._shut_down("the node closed the connection")
+                    self._close_and_fail_pending("the node closed the connection")
                     return
                 self._handle_frame(message.data)
                 if self.is_closed:
@@ -324,9 +324,9 @@ class StreamConnection:
                 # Let the woken callers run before reading the next frame, which may already be buffered.
                 await asyncio.sleep(0)
         except (aiohttp.ClientError, OSError, ValueError, LookupError, TypeError) as error:
-            self._shut_down(f"{type(error).__name__}: {error}")
+            self._close_and_fail_pending(f"{type(error).__name__}: {error}")
         except asyncio.CancelledError:
-            self._shut_down(CANCELLED_REASON)
+            self._close_and_fail_pending(CANCELLED_REASON)
             raise
         finally:
             await socket.close()
@@ -374,7 +374,7 @@ class StreamConnection:
 
     # -- deadlines and the end
 
-    def _set_timer(self, instant: float) -> None:
+    def _schedule_call_timeout(self, instant: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = instant
@@ -402,13 +402,13 @@ class StreamConnection:
             text = f"{self.endpoint} did not respond within {seconds:.3g} s"
             each.future.set_result(NotSent(text) if is_unsent else ResponseTimeout(text))
         if is_silent:
-            self._shut_down("the node stopped responding")
+            self._close_and_fail_pending("the node stopped responding")
             return
         left = [each.give_up_at for each in self._pending.values() if not each.future.done()]
         if left:
-            self._set_timer(min(left))
+            self._schedule_call_timeout(min(left))
 
-    def _shut_down(self, reason: str) -> None:
+    def _close_and_fail_pending(self, reason: str) -> None:
         """Mark the connection as closed, and fail all pending calls and watches."""
         if self.is_closed:
             return

@@ -15,7 +15,7 @@ from msgspec.structs import fields
 from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import Response
 from holdfast.protocol import bodies, stream_wire
-from holdfast.protocol.requests import CloseBody, RenewBody, Request
+from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -29,9 +29,9 @@ LOCK_OPTION_DEFAULTS: Final = _get_options(bodies.AcquireBody())
 _ACQUIRE_FIELDS: Final = ("session", "request_id", "key", "wait_ms", "settled", "owner", "context")
 
 _LAYOUTS: Final[dict[type[Request], tuple[int, tuple[str, ...], str | None]]] = {
-    bodies.OpenBody: (stream_wire.OPEN, ("session", "ttl_ms"), "owner"),
+    bodies.OpenSessionBody: (stream_wire.OPEN, ("session", "ttl_ms"), "owner"),
     RenewBody: (stream_wire.RENEW, ("session",), None),
-    CloseBody: (stream_wire.CLOSE, ("session",), None),
+    CloseSessionBody: (stream_wire.CLOSE, ("session",), None),
     bodies.AcquireBody: (stream_wire.ACQUIRE, _ACQUIRE_FIELDS, "attempt"),
     bodies.ReleaseBody: (stream_wire.RELEASE, ("session", "token"), "outcome"),
     bodies.CancelBody: (stream_wire.CANCEL, ("session", "request_id"), None),
@@ -56,7 +56,7 @@ def encode_request(request: Request) -> Entry | None:
     layout = _LAYOUTS.get(type(request))
     if layout is None:
         return None
-    for name, default in _unencoded_fields(request.__class__):
+    for name, default in _unsupported_field_defaults(request.__class__):
         if getattr(request, name) != default:
             return None
     kind, positional, optional = layout
@@ -75,7 +75,7 @@ def encode_request(request: Request) -> Entry | None:
 
 
 @functools.cache
-def _unencoded_fields(request_type: type[Request]) -> list[tuple[str, object]]:
+def _unsupported_field_defaults(request_type: type[Request]) -> list[tuple[str, object]]:
     """Return the name and default of each request field that has no position in the stream entry."""
     kind, positional, optional = _LAYOUTS[request_type]
     encoded = {*positional, optional}

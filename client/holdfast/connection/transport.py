@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-from holdfast.runtime.values import value
+from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from holdfast.results.records import Record
 
 
-@value
+@hashable_dataclass
 class Response:
     """The response of a node or store to one request.
 
@@ -66,7 +66,7 @@ class ResponseTimeout(NoResponse):
     """An attempt timed out without a response, which is normal for an acquire that waits in a queue."""
 
 
-@value
+@hashable_dataclass
 class FailedAttempt:
     """An attempt that got no response: its endpoint and its error."""
 
@@ -176,13 +176,15 @@ class LazyTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> EventFeed:
         """Open an event feed on the real transport."""
-        return await self._event_transport().open_feed(endpoint, prefix, after, seconds=seconds)
+        return await self._require_event_transport().open_feed(
+            endpoint, prefix, after, seconds=seconds
+        )
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start an event log export on the real transport."""
-        return await self._event_transport().open_export(endpoint, after, seconds=seconds)
+        return await self._require_event_transport().open_export(endpoint, after, seconds=seconds)
 
-    def _event_transport(self) -> EventTransport:
+    def _require_event_transport(self) -> EventTransport:
         inner = self._transport()
         if not isinstance(inner, EventTransport):
             raise NotSent("this store keeps no events; use a cluster or memory://")

@@ -31,7 +31,7 @@ class TaskAttempt:
         self, call_task: Callable[[], Any], no_effect: tuple[type[Exception], ...]
     ) -> None:
         self._call_task = call_task
-        self._no_effect = no_effect
+        self._no_effect_exception_types = no_effect
         self._recover: Callable[[], Any] | None = None
         self._has_started = self._is_not_done = False
         self.is_running = False
@@ -43,7 +43,7 @@ class TaskAttempt:
     def call_body(self) -> Any:
         """Run the body inside the layers. Raise `NoEffect` for a failure that leaves no doubt."""
         try:
-            return self._call_layers(None)
+            return self._call_task_through_wrappers(None)
         except Exception as error:
             if self._may_have_acted():
                 raise
@@ -51,7 +51,7 @@ class TaskAttempt:
 
     def call_recover(self, recover: Callable[[], Any]) -> Any:
         """Run `recover` inside the same layers, so that it has the body's application context, commit and retry policy."""
-        result = self._call_layers(recover)
+        result = self._call_task_through_wrappers(recover)
         return NOT_DONE if self._is_not_done else result
 
     def run(self, body: Callable[[], Any]) -> Any:
@@ -72,18 +72,18 @@ class TaskAttempt:
         self._is_not_done = result is NOT_DONE
         return result
 
-    def _call_layers(self, recover: Callable[[], Any] | None) -> Any:
+    def _call_task_through_wrappers(self, recover: Callable[[], Any] | None) -> Any:
         self._recover = recover
         self._has_started = self._is_not_done = False
         try:
             result = self._call_task()
-            self._check_success()
+            self._raise_if_body_failed_or_skipped()
         except BaseException as error:
             self.task_error = error
             raise
         return result
 
-    def _check_success(self) -> None:
+    def _raise_if_body_failed_or_skipped(self) -> None:
         if self.body_error is not None:
             raise self.body_error
         if not self._has_started:
@@ -96,4 +96,4 @@ class TaskAttempt:
     def _may_have_acted(self) -> bool:
         error = self.body_error
         cause = error.exc if isinstance(error, Retry) else error
-        return self._has_started and not isinstance(cause, self._no_effect)
+        return self._has_started and not isinstance(cause, self._no_effect_exception_types)

@@ -192,7 +192,7 @@ class _GuardedTask(_Task):
             and not isinstance(error, _FINAL_ERRORS)
         )
 
-    def _topic_queue(self) -> str | None:
+    def _queue_for_topic_routing_key(self) -> str | None:
         """Return the queue of a message from a topic exchange, if its routing key identifies one.
 
         With quorum queues Celery otherwise sends a delayed message to the task's default queue, which may have no worker.
@@ -227,7 +227,7 @@ class _GuardedTask(_Task):
         }
         signature = self.signature_from_request(
             request,
-            queue=self._topic_queue(),
+            queue=self._queue_for_topic_routing_key(),
             countdown=seconds,
             retries=request.retries,
             headers={**headers, ATTEMPTS_HEADER: attempts + 1},
@@ -398,7 +398,7 @@ class OnceTask(_GuardedTask):
         return retry
 
     @functools.cached_property
-    def _no_effect(self) -> tuple[type[Exception], ...]:
+    def _no_effect_exception_types(self) -> tuple[type[Exception], ...]:
         given = self.once_no_effect
         return (given,) if isinstance(given, type) else tuple(given)
 
@@ -414,7 +414,9 @@ class OnceTask(_GuardedTask):
         ):
             recover = MethodType(recover, self)
         # Check the user's own values; the wrappers below would hide their faults.
-        OnceFunction(self.run, self.once, recover=recover, no_effect=self._no_effect)
+        OnceFunction(
+            self.run, self.once, recover=recover, no_effect=self._no_effect_exception_types
+        )
 
         @functools.wraps(self.run)
         def body(*_args: Any, **_kwargs: Any) -> Any:
@@ -444,7 +446,7 @@ class OnceTask(_GuardedTask):
         self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
         client = client_of(self.app)
         check_usage(client._settings, self.once)
-        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect)
+        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_exception_types)
         with self._track_call(attempt):
             try:
                 return self._once_function.call(client, args, kwargs)

@@ -66,8 +66,8 @@ class LockedCommand(BaseCommand):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        intercept(cls, "execute", cls._around_execute)
-        intercept(cls, "handle", cls._around_handle)
+        intercept(cls, "execute", cls._execute_then_release_lock)
+        intercept(cls, "handle", cls._lock_if_needed_and_handle)
 
     def lock_key(self, *_args: Any, **_options: Any) -> str:
         """Return the lock key for this run; override this to derive the key from the command's arguments.
@@ -100,7 +100,7 @@ class LockedCommand(BaseCommand):
         """
         return self._run_locked(super().execute, args, options)
 
-    def _around_execute(
+    def _execute_then_release_lock(
         self, execute: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Release the lock only after every override of `execute` has returned, because an override may commit."""
@@ -116,7 +116,7 @@ class LockedCommand(BaseCommand):
         finally:
             self._lock_stack, self._is_locked = outer
 
-    def _around_handle(
+    def _lock_if_needed_and_handle(
         self, handle: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Acquire the lock if an override of `execute` has called `handle` without `super()`."""
@@ -143,7 +143,9 @@ class LockedCommand(BaseCommand):
     ) -> Any:
         stack = self._lock_stack
         if stack is None:  # called through the class: `Command.execute(command)`
-            return self._around_execute(lambda: self._run_locked(body, args, options), (), {})
+            return self._execute_then_release_lock(
+                lambda: self._run_locked(body, args, options), (), {}
+            )
         stack.close()  # an override may run the command repeatedly, for example once per tenant
         if not self._acquire(stack, self.lock_key(*args, **options), options):
             return None
@@ -238,7 +240,7 @@ class _LockLossInterrupter:
         before = signal.getsignal(signal.SIGINT)
         if self._is_running and before is signal.SIG_IGN:
             # A command that a shell starts with `&` ignores interrupts. This one must arrive nevertheless.
-            signal.signal(signal.SIGINT, self._interrupt)
+            signal.signal(signal.SIGINT, self._raise_interrupt_if_lock_lost)
         try:
             try:
                 yield
@@ -249,9 +251,12 @@ class _LockLossInterrupter:
             if not self._has_interrupted:
                 raise
         finally:
-            if before is signal.SIG_IGN and signal.getsignal(signal.SIGINT) == self._interrupt:
+            if (
+                before is signal.SIG_IGN
+                and signal.getsignal(signal.SIGINT) == self._raise_interrupt_if_lock_lost
+            ):
                 signal.signal(signal.SIGINT, before)
 
-    def _interrupt(self, _signal: int, _frame: object) -> None:
+    def _raise_interrupt_if_lock_lost(self, _signal: int, _frame: object) -> None:
         if self._has_interrupted:
             raise KeyboardInterrupt

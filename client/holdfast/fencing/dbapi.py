@@ -110,7 +110,9 @@ class DbapiGuard:
         Args:
             connection: A connection to the protected database.
         """
-        self._floors(connection).execute(f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {})
+        self._fence_table_accessor(connection).execute(
+            f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {}
+        )
 
     def raise_floor(self, connection: Connection, keys: str | Sequence[str], fence: int) -> None:
         """Record `fence` as the highest seen for all keys, unless it is stale.
@@ -130,7 +132,7 @@ class DbapiGuard:
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
         with refusals_told(self._on_refused), within_transaction(connection):
-            self._floors(connection).raise_all(wanted, fence)
+            self._fence_table_accessor(connection).raise_all(wanted, fence)
 
     def highest(self, connection: Connection, key: str) -> int | None:
         """Look up the highest fence seen for a key.
@@ -142,9 +144,9 @@ class DbapiGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._floors(connection).highest(key)
+        return self._fence_table_accessor(connection).highest(key)
 
-    def _floors(self, connection: Connection) -> FenceTable:
+    def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         refuse_async(connection)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:

@@ -89,7 +89,7 @@ def trigger_ddl(table: str, *, key: str, schema: str = "public", fences: str = "
     check = _qualify_name(schema, f"holdfast_raise_{fences}")
     function = _qualify_name(schema, f"holdfast_fence_{table}")
     new, old = _key_expression(key, "NEW"), _key_expression(key, "OLD")
-    return f"""{_check_function_ddl(check, floors)}
+    return f"""{_build_fence_check_function_sql(check, floors)}
 CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS $holdfast$
 BEGIN
   IF TG_OP = 'TRUNCATE' THEN
@@ -170,7 +170,7 @@ def stale_of(error: BaseException) -> Stale | None:
     return Stale(str(diagnosis.column_name or ""), presented, highest)
 
 
-def _check_function_ddl(check: str, floors: str) -> str:
+def _build_fence_check_function_sql(check: str, floors: str) -> str:
     # The key travels in the field for a column's name: unlike message and detail that one is not written to the server's log, and
     # a key may be personal data.
     return f"""CREATE OR REPLACE FUNCTION {check}(wanted text) RETURNS void LANGUAGE plpgsql AS $holdfast$

@@ -127,7 +127,7 @@ class SqlGuard:
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
         connection = _connection_of(connection)
-        floors = self._floors(connection)
+        floors = self._fence_table_accessor(connection)
         # With an asynchronous driver, SQLAlchemy's adapter and the driver's connection each hold part of the state.
         raw = connection.connection
         parts = (raw.dbapi_connection, raw.driver_connection)
@@ -144,9 +144,9 @@ class SqlGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._floors(_connection_of(connection)).highest(key)
+        return self._fence_table_accessor(_connection_of(connection)).highest(key)
 
-    def _floors(self, connection: Connection) -> FenceTable:
+    def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect
         if dialect.name not in DIALECTS:
             raise unsupported_database_error(dialect.name)

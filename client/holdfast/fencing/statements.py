@@ -80,22 +80,22 @@ class FenceTable:
     def raise_all(self, keys: Sequence[str], fence: int) -> None:
         """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
         if len(keys) == 1:
-            self._raise_one_floor(keys[0], fence)
+            self._advance_one_fence(keys[0], fence)
         elif self.dialect == "sqlite":
-            self._raise_floors_at_once(keys, fence)
+            self._advance_fences_in_one_statement(keys, fence)
         else:
-            self._raise_floors_in_savepoint(keys, fence)
+            self._advance_fences_in_savepoint(keys, fence)
 
     def highest(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, or None for an unknown key."""
         rows = self.execute(_SELECT_FENCE, {"key": key})
         return int(rows[0][0]) if rows else None
 
-    def _raise_one_floor(self, key: str, fence: int) -> None:
+    def _advance_one_fence(self, key: str, fence: int) -> None:
         if not self.execute(_UPSERT_FENCE, {"key": key, "fence": fence}):
             raise Stale(key, fence, self.highest(key) or fence)
 
-    def _raise_floors_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
+    def _advance_fences_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
         """Update the fences of several keys atomically, inside a PostgreSQL savepoint.
 
         A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. Any other error
@@ -104,14 +104,14 @@ class FenceTable:
         self.execute(_SAVEPOINT, {})
         try:
             for key in keys:
-                self._raise_one_floor(key, fence)
+                self._advance_one_fence(key, fence)
         except Stale:
             self.execute(_ROLLBACK_TO_SAVEPOINT, {})
             self.execute(_RELEASE_SAVEPOINT, {})
             raise
         self.execute(_RELEASE_SAVEPOINT, {})
 
-    def _raise_floors_at_once(self, keys: Sequence[str], fence: int) -> None:
+    def _advance_fences_in_one_statement(self, keys: Sequence[str], fence: int) -> None:
         """Update the fences of several keys in one SQLite statement, which is atomic because SQLite has a single writer."""
         names = {f"key_{number}": key for number, key in enumerate(keys)}
         wanted = ", ".join(f"({{{name}}})" for name in names)

@@ -25,7 +25,7 @@ BODY: Final = "body"
 """The `field` value of an error that concerns the whole request body."""
 
 
-class OpenBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class OpenSessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for opening a session."""
 
     ttl_ms: int
@@ -39,7 +39,7 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     session: str
 
 
-class AttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The part of an acquire request that makes it a `once` attempt."""
 
     digest: str
@@ -63,7 +63,7 @@ class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     settled: int | None = None
     owner: str | None = None
     context: str | None = None
-    attempt: AttemptBody | None = None
+    attempt: OnceAttemptBody | None = None
 
 
 class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -102,7 +102,7 @@ class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int | None = None
 
 
-class ResolveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reopening a closed key or marking it as done."""
 
     key: str
@@ -120,7 +120,7 @@ class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     request_id: int | str
 
 
-class ReplaceBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ReplaceDataDirectoryBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for declaring that a node's data directory has been replaced."""
 
     node: str
@@ -140,7 +140,7 @@ class RemoveMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     node: str
 
 
-class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ReadLocksBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reading one lock or a page of locks."""
 
     key: str | None = None
@@ -149,7 +149,7 @@ class ReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     after: str | None = None
 
 
-class TopBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class TopLocksBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for listing the most contended or longest-held locks."""
 
     prefix: str | None = None
@@ -157,7 +157,7 @@ class TopBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     limit: int | None = None
 
 
-class SessionsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ListSessionsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for listing sessions by owner prefix, or finding one by `session_ref` or `token`."""
 
     owner: str | None = None
@@ -179,7 +179,7 @@ class ExplainBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     key: str
 
 
-class LateWriteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class StaleWriteReportBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for reporting that a resource rejected the stale token `fence`, having seen `highest`."""
 
     key: str
@@ -187,7 +187,7 @@ class LateWriteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     highest: int
 
 
-class ClosedReadBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ListClosedKeysBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The request body for listing keys that are delayed, in doubt or done."""
 
     prefix: str | None = None
@@ -233,7 +233,7 @@ class Decoder(Generic[T]):
                     raise
                 return decode(without)
         except msgspec.ValidationError as error:
-            refuse_invalid(str(error))
+            raise_validation_problem(str(error))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             kind = "msgpack" if msgpack else "JSON"
             raise _bad_request(
@@ -273,7 +273,7 @@ def _describe_decode_error(data: bytes, error: Exception) -> str:
     return str(error)
 
 
-def refuse_invalid(message: str) -> NoReturn:
+def raise_validation_problem(message: str) -> NoReturn:
     """Raise a 400 `Problem` for the field named in a msgspec validation message."""
     match = _PATH.match(message)
     what, path = (match["what"], match["path"] or "") if match else (message, "")
@@ -287,15 +287,15 @@ def refuse_invalid(message: str) -> NoReturn:
 
 decode_acquire: Final = Decoder(AcquireBody).decode
 decode_force_release: Final = Decoder(ForceReleaseBody).decode
-decode_resolve: Final = Decoder(ResolveBody).decode
-decode_replace: Final = Decoder(ReplaceBody).decode
+decode_resolve: Final = Decoder(ResolveClosedKeyBody).decode
+decode_replace: Final = Decoder(ReplaceDataDirectoryBody).decode
 decode_add_member: Final = Decoder(AddMemberBody).decode
 decode_remove_member: Final = Decoder(RemoveMemberBody).decode
-decode_read: Final = Decoder(ReadBody).decode
+decode_read: Final = Decoder(ReadLocksBody).decode
 decode_explain: Final = Decoder(ExplainBody).decode
-decode_late_write: Final = Decoder(LateWriteBody).decode
-decode_top: Final = Decoder(TopBody).decode
-decode_sessions: Final = Decoder(SessionsBody).decode
+decode_late_write: Final = Decoder(StaleWriteReportBody).decode
+decode_top: Final = Decoder(TopLocksBody).decode
+decode_sessions: Final = Decoder(ListSessionsBody).decode
 decode_step_down: Final = Decoder(StepDownBody).decode
-decode_closed: Final = Decoder(ClosedReadBody).decode
+decode_closed: Final = Decoder(ListClosedKeysBody).decode
 decode_history: Final = Decoder(HistoryBody).decode

@@ -13,7 +13,7 @@ import msgspec
 
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, problem_from_refusal
-from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
 from holdfast.table import outcomes
 from holdfast.wire import Code
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class WriteCallDefinition:
     """The definition of one API call that changes the lock table.
 
     Attributes:
@@ -44,71 +44,73 @@ class Call:
     status: int = 200
 
 
-def _from_body_only(
+def _adapt_body_only_builder(
     operation: Callable[[Any], Operation],
 ) -> Callable[[Any, Callable[[], str], Limits], Operation]:
-    """Adapt an operation builder that takes only the request body to the signature of `Call.operation`."""
+    """Adapt an operation builder that takes only the request body to the signature of `WriteCallDefinition.operation`."""
     return lambda body, _new_session, _limits: operation(body)
 
 
-CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
+CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
     call.body: call
     for call in (
-        Call(
-            bodies.OpenBody,
-            operations.open_session,
+        WriteCallDefinition(
+            bodies.OpenSessionBody,
+            operations.parse_open_session_request,
             outcomes.SessionOpened,
-            lambda outcome: views.SessionView(
+            lambda outcome: views.SessionOpenedView(
                 outcome.session, outcome.ttl_ms, outcome.remaining_ms
             ),
             status=201,
         ),
-        Call(
+        WriteCallDefinition(
             RenewBody,
-            _from_body_only(operations.renew_session),
+            _adapt_body_only_builder(operations.parse_renew_session_request),
             outcomes.Renewed,
             lambda outcome: views.RenewedView(outcome.remaining_ms, list(outcome.forced)),
         ),
-        Call(
-            CloseBody,
-            _from_body_only(operations.close_session),
+        WriteCallDefinition(
+            CloseSessionBody,
+            _adapt_body_only_builder(operations.parse_close_session_request),
             outcomes.Closed,
             lambda outcome: views.SessionClosedView(list(outcome.released)),
         ),
-        Call(bodies.AcquireBody, operations.acquire, outcomes.Granted, views.grant_view),
-        Call(
+        WriteCallDefinition(
+            bodies.AcquireBody, operations.parse_acquire_request, outcomes.Granted, views.grant_view
+        ),
+        WriteCallDefinition(
             bodies.ReleaseBody,
-            _from_body_only(operations.release),
+            _adapt_body_only_builder(operations.parse_release_request),
             outcomes.Released,
             lambda _: views.ReleasedView(released=True),
         ),
-        Call(
+        WriteCallDefinition(
             bodies.CompleteBody,
-            _from_body_only(operations.complete),
+            _adapt_body_only_builder(operations.parse_complete_request),
             outcomes.Completed,
             lambda outcome: views.CompletedView(True, outcome.remaining_ms),
         ),
-        Call(
+        WriteCallDefinition(
             bodies.CheckpointBody,
-            _from_body_only(operations.checkpoint),
+            _adapt_body_only_builder(operations.parse_checkpoint_request),
             outcomes.Checkpointed,
             lambda _: views.CheckpointWritten(written=True),
         ),
-        Call(
+        WriteCallDefinition(
             bodies.CancelBody,
-            _from_body_only(operations.cancel),
+            _adapt_body_only_builder(operations.parse_cancel_request),
             outcomes.Cancelled,
             lambda outcome: views.CancelledView(outcome.released),
         ),
-        Call(
+        WriteCallDefinition(
             bodies.ForceReleaseBody,
-            _from_body_only(operations.force_release),
+            _adapt_body_only_builder(operations.force_release),
             outcomes.ForceReleased,
             lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
         ),
-        Call(
-            bodies.ResolveBody,
-            _from_body_only(operations.resolve),
+        WriteCallDefinition(
+            bodies.ResolveClosedKeyBody,
+            _adapt_body_only_builder(operations.parse_resolve_request),
             outcomes.Resolved,
             lambda outcome: views.ResolvedView(outcome.resolved),
         ),
@@ -116,7 +118,9 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], Call]] = {
 }
 """The calls that change the lock table, by request type."""
 
-CALLS: Final[Mapping[str, Call]] = {PATHS[body]: call for body, call in CALLS_BY_TYPE.items()}
+CALLS: Final[Mapping[str, WriteCallDefinition]] = {
+    PATHS[body]: call for body, call in CALLS_BY_TYPE.items()
+}
 """The calls that change the lock table, by URL path, for the HTTP server."""
 
 
@@ -128,7 +132,7 @@ def check_field_types(request: Request) -> Request:
     try:
         return msgspec.convert(request_fields(request), type(request))
     except msgspec.ValidationError as error:
-        bodies.refuse_invalid(str(error))
+        bodies.raise_validation_problem(str(error))
 
 
 def problem_for_outcome(outcome: outcomes.Outcome, session_ref: Callable[[str], str]) -> Problem:

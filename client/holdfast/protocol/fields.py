@@ -40,7 +40,7 @@ def validate_key(field: str, value: str) -> str:
     return value
 
 
-def validate_new_key(field: str, value: str) -> str:
+def validate_key_to_acquire(field: str, value: str) -> str:
     """Validate and return a key to acquire.
 
     The rules are stricter than for reads, which must still reach keys that older versions granted.
@@ -67,7 +67,7 @@ def validate_keys(values: Sequence[str], count_max: int) -> tuple[str, ...]:
     seen: set[str] = set()
     for number, value in enumerate(values):
         field = f"keys[{number}]"
-        validate_new_key(field, value)
+        validate_key_to_acquire(field, value)
         if value in seen:
             raise bad_request(field, "duplicates an earlier key")
         seen.add(value)
@@ -116,7 +116,7 @@ def validate_label(field: str, value: str | None, bytes_max: int) -> str | None:
         return value
     if _CONTROL.search(value):
         raise bad_request(field, "has a control character")
-    return validate_payload(field, value, bytes_max)
+    return validate_payload_size(field, value, bytes_max)
 
 
 def validate_owner(value: str | None) -> str | None:
@@ -132,7 +132,7 @@ def validate_required_label(field: str, value: str, bytes_max: int) -> str:
     return value
 
 
-def validate_payload(field: str, value: str, bytes_max: int) -> str:
+def validate_payload_size(field: str, value: str, bytes_max: int) -> str:
     """Check the size of application-defined text and return it."""
     if len(value) * 4 > bytes_max and len(value.encode()) > bytes_max:
         raise bad_request(field, f"is longer than {bytes_max} bytes of UTF-8")
@@ -145,7 +145,7 @@ def validate_range(field: str, value: int, low: int, high: int) -> None:
         raise bad_request(field, f"is {_format_integer(value)}; it must be from {low} to {high}")
 
 
-def page_limit(value: int | None, default: int, limit_max: int) -> int:
+def validate_page_size(value: int | None, default: int, limit_max: int) -> int:
     """Return the validated page size, or the default capped at `limit_max` if none was requested."""
     if value is None:
         return min(default, limit_max)

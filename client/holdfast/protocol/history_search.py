@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from holdfast.protocol.operations import ReadHistory
-    from holdfast.table.event_log import EventLog, Record
+    from holdfast.protocol.operations import KeyHistoryQuery
+    from holdfast.table.event_log import EventLog, EventRecord
 
 BLOCKS_PER_STEP: Final = 4
 """Matching event log blocks decoded per search step, which takes a few milliseconds."""
@@ -22,10 +22,10 @@ class HistorySearch:
     `found` holds the events. `following` is the revision to continue after, or None on the last page.
     """
 
-    def __init__(self, read: ReadHistory) -> None:
+    def __init__(self, read: KeyHistoryQuery) -> None:
         self._read = read
         self._after = read.after
-        self.found: list[Record] = []
+        self.found: list[EventRecord] = []
         self.following: int | None = None
 
     def step(self, event_log: EventLog) -> bool:
@@ -42,7 +42,7 @@ class HistorySearch:
         return self._after >= event_log.last_revision
 
 
-def _is_in_time_range(record: Record, read: ReadHistory) -> bool:
+def _is_in_time_range(record: EventRecord, read: KeyHistoryQuery) -> bool:
     if read.from_ms is not None and record.wall_ms < read.from_ms:
         return False
     return read.to_ms is None or record.wall_ms <= read.to_ms

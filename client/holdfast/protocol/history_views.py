@@ -14,11 +14,11 @@ from holdfast.protocol import views
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.table.event_log import Record
+    from holdfast.table.event_log import EventRecord
     from holdfast.table.outcomes import Blocker, Durations, Explanation
 
 
-class RecordView(msgspec.Struct, omit_defaults=True, frozen=True):
+class LockEventView(msgspec.Struct, omit_defaults=True, frozen=True):
     """A lock event in an API response."""
 
     revision: int
@@ -51,7 +51,7 @@ class HistoryPage(msgspec.Struct, frozen=True):
     """One page of a key's event history. Events before `first_revision` have been dropped for all keys."""
 
     key: str
-    records: list[RecordView]
+    records: list[LockEventView]
     next: int | None
     first_revision: int
     last_revision: int
@@ -99,9 +99,9 @@ class ExplanationView(msgspec.Struct, frozen=True):
     holders: list[views.HolderView]
     waiters: list[ExplainedWaiter]
     queue_length: int
-    closed: views.ClosureView | None
+    closed: views.ClosedKeyView | None
     checkpoint: views.CheckpointView | None
-    previous: views.PreviousView | None
+    previous: views.PreviousHoldView | None
     grants: GrantStatistics
     late_writes: list[LateWriteView] = []
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -128,9 +128,9 @@ class StreamEndEvent(msgspec.Struct, frozen=True):
     first_revision: int
 
 
-def record_view(record: Record, keys: Sequence[str] | None = None) -> RecordView:
+def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> LockEventView:
     """Convert an event to its response form, showing only `keys` if given."""
-    return RecordView(
+    return LockEventView(
         record.revision,
         record.kind,
         record.cluster_ms,
@@ -145,13 +145,13 @@ def explanation_view(
     explanation: Explanation, session_ref: Callable[[str], str], waiters_shown_max: int
 ) -> ExplanationView:
     """Convert the lock table's explanation of a key to a response that hides session ids."""
-    lock = views.lock_state(explanation.lock, session_ref, waiters_shown_max)
+    lock = views.build_lock_state_view(explanation.lock, session_ref, waiters_shown_max)
     # The machine explains the head of the queue; its bound may be smaller than ours.
     explained = zip(lock.waiters, explanation.blockers, strict=False)
     figures = GrantStatistics(
         explanation.waited.count,
-        _durations(explanation.waited),
-        _durations(explanation.held),
+        _build_durations_view(explanation.waited),
+        _build_durations_view(explanation.held),
         explanation.since,
     )
     return ExplanationView(
@@ -177,7 +177,7 @@ def _explain_waiter(
     return ExplainedWaiter(**msgspec.structs.asdict(waiter), waits_for=waits_for)
 
 
-def _durations(durations: Durations) -> DurationsView | None:
+def _build_durations_view(durations: Durations) -> DurationsView | None:
     if durations.count == 0:
         return None
     return DurationsView(durations.median_ms, durations.longest_ms)

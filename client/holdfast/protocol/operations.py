@@ -26,14 +26,14 @@ LIST_LIMIT_DEFAULT: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class ReadOne:
+class SingleLockQuery:
     """A validated request for the state of one key."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReadPage:
+class LockPageQuery:
     """A validated request for a page of the locks under a prefix."""
 
     prefix: str
@@ -42,7 +42,7 @@ class ReadPage:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadClosed:
+class ClosedKeysQuery:
     """A validated request for a page of delayed, in-doubt or done keys."""
 
     prefix: str
@@ -52,7 +52,7 @@ class ReadClosed:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadTop:
+class TopLocksQuery:
     """A validated request for the most contended or longest-held locks."""
 
     prefix: str
@@ -61,7 +61,7 @@ class ReadTop:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadSessions:
+class SessionsQuery:
     """A validated request for one session by `session_ref` or `token`, or else for sessions by `owner` prefix."""
 
     owner: str
@@ -71,7 +71,7 @@ class ReadSessions:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadHistory:
+class KeyHistoryQuery:
     """A validated request for a key's events after revision `after`, within an inclusive range of Unix milliseconds."""
 
     key: str
@@ -84,8 +84,8 @@ class ReadHistory:
 # -- sessions --------------------------------------------------------------------------------------------------------------
 
 
-def open_session(
-    body: bodies.OpenBody, new_session: Callable[[], str], limits: Limits
+def parse_open_session_request(
+    body: bodies.OpenSessionBody, new_session: Callable[[], str], limits: Limits
 ) -> operations.OpenSession:
     """Build a validated `OpenSession`, calling `new_session` for an id if the body has none."""
     session = new_session() if body.session is None else fields.validate_session_id(body.session)
@@ -93,12 +93,12 @@ def open_session(
     return operations.OpenSession(session, body.ttl_ms, fields.validate_owner(body.owner))
 
 
-def renew_session(body: bodies.SessionBody) -> operations.RenewSession:
+def parse_renew_session_request(body: bodies.SessionBody) -> operations.RenewSession:
     """Build a validated `RenewSession` from a request body."""
     return operations.RenewSession(fields.validate_session_id(body.session))
 
 
-def close_session(body: bodies.SessionBody) -> operations.CloseSession:
+def parse_close_session_request(body: bodies.SessionBody) -> operations.CloseSession:
     """Build a validated `CloseSession` from a request body."""
     return operations.CloseSession(fields.validate_session_id(body.session))
 
@@ -106,7 +106,9 @@ def close_session(body: bodies.SessionBody) -> operations.CloseSession:
 # -- locks -----------------------------------------------------------------------------------------------------------------
 
 
-def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Limits) -> Acquire:
+def parse_acquire_request(
+    body: bodies.AcquireBody, new_session: Callable[[], str], limits: Limits
+) -> Acquire:
     """Build a validated `Acquire`, calling `new_session` for an implicit session's id if the body has none."""
     keys = _parse_keys(body, limits.keys_per_acquire_max)
     if body.session is None and body.ttl_ms is None:
@@ -116,7 +118,7 @@ def acquire(body: bodies.AcquireBody, new_session: Callable[[], str], limits: Li
         fields.validate_ttl(body.ttl_ms, limits)
     if body.wait_ms != 0:
         fields.validate_range("wait_ms", body.wait_ms, 0, limits.wait_ms_max)
-    terms = _parse_terms(body)
+    terms = _parse_mode_and_unclean_policy(body)
     if (attempt := body.attempt) is not None:
         if terms is not DEFAULT_TERMS:
             raise bad_request(
@@ -145,13 +147,13 @@ def _parse_keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
     if keys is None:
         if key is None:
             raise bad_request("key", "is required unless keys is given")
-        return (fields.validate_new_key("key", key),)
+        return (fields.validate_key_to_acquire("key", key),)
     if key is not None:
         raise bad_request("keys", "cannot be combined with key; give only one")
     return fields.validate_keys(keys, count_max)
 
 
-def _parse_terms(body: bodies.AcquireBody) -> Terms:
+def _parse_mode_and_unclean_policy(body: bodies.AcquireBody) -> Terms:
     if body.limit is not None:
         if body.mode == "exclusive":
             raise bad_request("limit", "requires mode=shared")
@@ -180,7 +182,7 @@ def _check_request_id(body: bodies.AcquireBody) -> None:
         fields.validate_range("settled", body.settled, 0, wire.INTEGER_MAX)
 
 
-def release(body: bodies.ReleaseBody) -> Release:
+def parse_release_request(body: bodies.ReleaseBody) -> Release:
     """Build a validated `Release` from a request body."""
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.outcome is None:
@@ -188,9 +190,9 @@ def release(body: bodies.ReleaseBody) -> Release:
     return operations.ReleaseWithOutcome(session, token, body.outcome)
 
 
-def complete(body: bodies.CompleteBody) -> Complete:
+def parse_complete_request(body: bodies.CompleteBody) -> Complete:
     """Build a validated `Complete` from a request body."""
-    _check_done_record(body.result, body.retain_ms)
+    _validate_result_and_retention(body.result, body.retain_ms)
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.keys is None:
         return Complete(session, token, body.result, body.retain_ms)
@@ -198,14 +200,14 @@ def complete(body: bodies.CompleteBody) -> Complete:
     return operations.CompleteKeys(session, token, body.result, body.retain_ms, keys)
 
 
-def _check_done_record(result: str, retain_ms: int) -> None:
+def _validate_result_and_retention(result: str, retain_ms: int) -> None:
     fields.validate_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
-    fields.validate_payload("result", result, wire.RESULT_BYTES_MAX)
+    fields.validate_payload_size("result", result, wire.RESULT_BYTES_MAX)
 
 
-def checkpoint(body: bodies.CheckpointBody) -> operations.Checkpoint:
+def parse_checkpoint_request(body: bodies.CheckpointBody) -> operations.Checkpoint:
     """Build a validated `Checkpoint` from a request body."""
-    value = fields.validate_payload("value", body.value, wire.CHECKPOINT_BYTES_MAX)
+    value = fields.validate_payload_size("value", body.value, wire.CHECKPOINT_BYTES_MAX)
     if body.number is not None:
         fields.validate_range("number", body.number, 1, wire.INTEGER_MAX)
     return operations.Checkpoint(
@@ -216,13 +218,13 @@ def checkpoint(body: bodies.CheckpointBody) -> operations.Checkpoint:
     )
 
 
-def cancel(body: bodies.CancelBody) -> operations.Cancel:
+def parse_cancel_request(body: bodies.CancelBody) -> operations.Cancel:
     """Build a validated `Cancel` from a request body."""
     fields.validate_request_id(body.request_id)
     return operations.Cancel(fields.validate_session_id(body.session), body.request_id)
 
 
-def validate_late_write(body: bodies.LateWriteBody) -> bodies.LateWriteBody:
+def validate_stale_write_report(body: bodies.StaleWriteReportBody) -> bodies.StaleWriteReportBody:
     """Validate and return a resource's report of a write with a stale fencing token."""
     fields.validate_key("key", body.key)
     fields.validate_range("highest", body.highest, 2, wire.INTEGER_MAX)
@@ -243,7 +245,7 @@ def force_release(body: bodies.ForceReleaseBody) -> operations.ForceRelease:
     )
 
 
-def resolve(body: bodies.ResolveBody) -> operations.Resolve:
+def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resolve:
     """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
     key, token = fields.validate_key("key", body.key), fields.validate_token(body.token)
     reason, operator = _validate_reason_and_operator(body.reason, body.operator)
@@ -252,7 +254,7 @@ def resolve(body: bodies.ResolveBody) -> operations.Resolve:
             raise bad_request("retain_ms", "requires result; without a result the key is reopened")
         return operations.Resolve(key, token, reason, operator)
     retain_ms = wire.RETAIN_MS_MAX if body.retain_ms is None else body.retain_ms
-    _check_done_record(body.result, retain_ms)
+    _validate_result_and_retention(body.result, retain_ms)
     return operations.ResolveDone(key, token, reason, operator, body.result, retain_ms)
 
 
@@ -266,32 +268,36 @@ def _validate_reason_and_operator(reason: str, operator: str) -> tuple[str, str]
 # -- reads -----------------------------------------------------------------------------------------------------------------
 
 
-def read(body: bodies.ReadBody, limit_max: int) -> ReadOne | ReadPage:
+def parse_read_locks_request(
+    body: bodies.ReadLocksBody, limit_max: int
+) -> SingleLockQuery | LockPageQuery:
     """Validate a request for one lock or a page of locks."""
     if body.key is not None:
         for name in ("prefix", "limit", "after"):
             if getattr(body, name) is not None:
                 raise bad_request(name, "cannot be combined with key")
-        return ReadOne(fields.validate_key("key", body.key))
+        return SingleLockQuery(fields.validate_key("key", body.key))
     prefix = fields.validate_prefix(body.prefix)
     after = None if body.after is None else fields.validate_key("after", body.after)
-    return ReadPage(prefix, after, fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max))
+    return LockPageQuery(
+        prefix, after, fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    )
 
 
-def read_closed(body: bodies.ClosedReadBody, limit_max: int) -> ReadClosed:
+def parse_closed_keys_request(body: bodies.ListClosedKeysBody, limit_max: int) -> ClosedKeysQuery:
     """Validate a request for a page of closed keys."""
     after = None if body.after is None else fields.validate_key("after", body.after)
-    limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    return ReadClosed(fields.validate_prefix(body.prefix), body.by, after, limit)
+    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    return ClosedKeysQuery(fields.validate_prefix(body.prefix), body.by, after, limit)
 
 
-def read_top(body: bodies.TopBody, limit_max: int) -> ReadTop:
+def parse_top_locks_request(body: bodies.TopLocksBody, limit_max: int) -> TopLocksQuery:
     """Validate a request for the most contended or longest-held locks."""
-    limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    return ReadTop(fields.validate_prefix(body.prefix), body.by, limit)
+    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    return TopLocksQuery(fields.validate_prefix(body.prefix), body.by, limit)
 
 
-def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
+def parse_sessions_request(body: bodies.ListSessionsBody, limit_max: int) -> SessionsQuery:
     """Validate a request for one session or a list of sessions."""
     named = [name for name in ("session_ref", "token") if getattr(body, name) is not None]
     for name in ("owner", "limit", "token"):
@@ -301,12 +307,12 @@ def read_sessions(body: bodies.SessionsBody, limit_max: int) -> ReadSessions:
         fields.validate_label("session_ref", body.session_ref, wire.OWNER_BYTES_MAX)
     if body.token is not None:
         fields.validate_token(body.token)
-    limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
     owner = fields.validate_owner(body.owner) or ""
-    return ReadSessions(owner, body.session_ref, body.token, limit)
+    return SessionsQuery(owner, body.session_ref, body.token, limit)
 
 
-def step_down(body: bodies.StepDownBody) -> dict[str, str]:
+def parse_step_down_request(body: bodies.StepDownBody) -> dict[str, str]:
     """Validate a step-down request and return its reason and operator, where given."""
     bounds = {"reason": wire.REASON_BYTES_MAX, "operator": wire.OPERATOR_BYTES_MAX}
     values = {name: getattr(body, name) for name in bounds}
@@ -317,12 +323,12 @@ def step_down(body: bodies.StepDownBody) -> dict[str, str]:
     }
 
 
-def explain(body: bodies.ExplainBody) -> str:
+def parse_explain_request(body: bodies.ExplainBody) -> str:
     """Validate an explain request and return its key."""
     return fields.validate_key("key", body.key)
 
 
-def read_history(body: bodies.HistoryBody, limit_max: int) -> ReadHistory:
+def parse_history_request(body: bodies.HistoryBody, limit_max: int) -> KeyHistoryQuery:
     """Validate a request for the event history of a key."""
     key = fields.validate_key("key", body.key)
     for name in ("from_ms", "to_ms", "after"):
@@ -331,5 +337,5 @@ def read_history(body: bodies.HistoryBody, limit_max: int) -> ReadHistory:
             fields.validate_range(name, value, 0, wire.INTEGER_MAX)
     if body.from_ms is not None and body.to_ms is not None and body.to_ms < body.from_ms:
         raise bad_request("to_ms", "must not be before from_ms")
-    limit = fields.page_limit(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    return ReadHistory(key, body.from_ms, body.to_ms, body.after or 0, limit)
+    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    return KeyHistoryQuery(key, body.from_ms, body.to_ms, body.after or 0, limit)

@@ -77,7 +77,7 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
     holders: list[views.HolderView] | None = None
     holder_count: int | None = None
     queue_length: int | None = None
-    closed: views.ClosureView | None = None
+    closed: views.ClosedKeyView | None = None
     cycle: list[views.DeadlockEdgeView] | None = None
     first_revision: int | None = None
     retry_after_ms: int | None = None
@@ -96,7 +96,7 @@ class Problem(Exception):
     holders: list[views.HolderView] | None = None
     holder_count: int | None = None
     queue_length: int | None = None
-    closed: views.ClosureView | None = None
+    closed: views.ClosedKeyView | None = None
     cycle: list[views.DeadlockEdgeView] | None = None
     first_revision: int | None = None
     retry_after_ms: int | None = None
@@ -155,7 +155,7 @@ def problem_from_refusal(refused: Refused, session_ref: Callable[[str], str]) ->
         holders=[views.holder_view(h, session_ref) for h in listed] if held else None,
         holder_count=count if count > REPORTED_HOLDERS_MAX else None,
         queue_length=refused.queue_length if held else None,
-        closed=views.closure_view(refused.closed) if refused.closed is not None else None,
+        closed=views.build_closed_key_view(refused.closed) if refused.closed is not None else None,
         cycle=[
             views.deadlock_edge_view(step, session_ref)
             for step in refused.cycle[:REPORTED_CYCLE_EDGES_MAX]

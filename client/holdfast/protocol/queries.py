@@ -34,7 +34,7 @@ LAST_EVENT_ID: Final = "Last-Event-ID"
 _DIGITS = re.compile(r"[0-9]{1,16}")
 
 
-def parse(raw: str, allowed: frozenset[str]) -> dict[str, str]:
+def parse_query_string(raw: str, allowed: frozenset[str]) -> dict[str, str]:
     """Parse a query string, raising `Problem` for unknown or repeated names and for invalid UTF-8."""
     if not raw:
         return {}
@@ -77,10 +77,10 @@ def wants_state_hash(values: dict[str, str]) -> bool:
 def parse_optional_integer(values: dict[str, str], name: str) -> int | None:
     """Return a non-negative integer query parameter, or None if it is absent."""
     value = values.get(name)
-    return None if value is None else _integer(name, value)
+    return None if value is None else _parse_non_negative_integer(name, value)
 
 
-def _integer(name: str, value: str) -> int:
+def _parse_non_negative_integer(name: str, value: str) -> int:
     if not _DIGITS.fullmatch(value):
         raise bad_request(name, "is not a whole number")
     return int(value)
@@ -93,9 +93,9 @@ def require_parameter(values: dict[str, str], name: str) -> str:
     return values[name]
 
 
-def parse_locks_query(values: dict[str, str]) -> bodies.ReadBody:
+def parse_locks_query(values: dict[str, str]) -> bodies.ReadLocksBody:
     """Convert the query of a lock listing to the equivalent request body."""
-    return bodies.ReadBody(
+    return bodies.ReadLocksBody(
         values.get("key"),
         values.get("prefix"),
         parse_optional_integer(values, "limit"),
@@ -106,16 +106,16 @@ def parse_locks_query(values: dict[str, str]) -> bodies.ReadBody:
 def parse_token_check_query(values: dict[str, str]) -> tuple[str, int]:
     """Return the validated key and token of `GET /v1/locks/check`."""
     key = require_parameter(values, "key")
-    token = _integer("token", require_parameter(values, "token"))
+    token = _parse_non_negative_integer("token", require_parameter(values, "token"))
     return fields.validate_key("key", key), fields.validate_token(token)
 
 
-def parse_closed_query(values: dict[str, str]) -> bodies.ClosedReadBody:
+def parse_closed_keys_query(values: dict[str, str]) -> bodies.ListClosedKeysBody:
     """Convert the query of a closed-key listing to the equivalent request body."""
     by = values.get("by")
     if by not in (None, "delay", "in_doubt", "done"):
         raise bad_request("by", "must be delay, in_doubt or done")
-    return bodies.ClosedReadBody(
+    return bodies.ListClosedKeysBody(
         values.get("prefix"),
         cast("ClosedBy | None", by),
         parse_optional_integer(values, "limit"),
@@ -146,6 +146,6 @@ def parse_last_event_id(header: str | None) -> int | None:
     """Return the revision in a reconnecting client's `Last-Event-ID` header, which supersedes `after`, or None."""
     if header is None or not header:
         return None
-    after = _integer(LAST_EVENT_ID, header)
+    after = _parse_non_negative_integer(LAST_EVENT_ID, header)
     fields.validate_range(LAST_EVENT_ID, after, 0, wire.INTEGER_MAX)
     return after

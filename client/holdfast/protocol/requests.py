@@ -17,7 +17,7 @@ class RenewBody(bodies.SessionBody, frozen=True):
     """A request to renew the lease of a session."""
 
 
-class CloseBody(bodies.SessionBody, frozen=True):
+class CloseSessionBody(bodies.SessionBody, frozen=True):
     """A request to close a session and release its locks."""
 
 
@@ -40,13 +40,13 @@ def request_fields(request: Request) -> dict[str, Any]:
     """
     return {
         name: request_fields(value) if isinstance(value, msgspec.Struct) else value
-        for name, default in _omitted_values(request.__class__)
+        for name, default in _omittable_field_defaults(request.__class__)
         if (value := getattr(request, name)) != default
     }
 
 
 @functools.cache
-def _omitted_values(request_type: type[Request]) -> list[tuple[str, object]]:
+def _omittable_field_defaults(request_type: type[Request]) -> list[tuple[str, object]]:
     """Return each field name with the value at which the field is omitted. `wait_ms` is always sent."""
     return [
         (each.name, None if each.name == "wait_ms" else each.default)

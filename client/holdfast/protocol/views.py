@@ -43,7 +43,7 @@ class QueuedView(msgspec.Struct, frozen=True):
     remaining_wait_ms: int
 
 
-class PreviousView(msgspec.Struct, omit_defaults=True, frozen=True):
+class PreviousHoldView(msgspec.Struct, omit_defaults=True, frozen=True):
     """The previous hold of a key in an API response.
 
     `floor` is present after a force-release, `resolved` after an operator has checked an unclean end, and `failed` if the
@@ -64,7 +64,7 @@ class CheckpointView(msgspec.Struct, frozen=True):
     value: str
 
 
-class ClosureView(msgspec.Struct, frozen=True):
+class ClosedKeyView(msgspec.Struct, frozen=True):
     """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved."""
 
     key: str
@@ -98,9 +98,9 @@ class LockState(msgspec.Struct, frozen=True):
     holders: list[HolderView]
     waiters: list[QueuedView]
     queue_length: int
-    closed: ClosureView | None
+    closed: ClosedKeyView | None
     checkpoint: CheckpointView | None
-    previous: PreviousView | None
+    previous: PreviousHoldView | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     holder_count: int | msgspec.UnsetType = msgspec.UNSET
@@ -118,7 +118,7 @@ class LockPage(msgspec.Struct, frozen=True):
 class ClosedPage(msgspec.Struct, frozen=True):
     """One page of a closed-key listing, with the cursor for the next page."""
 
-    closed: list[ClosureView]
+    closed: list[ClosedKeyView]
     next: str | None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
@@ -132,7 +132,7 @@ class TokenCheckView(msgspec.Struct, frozen=True):
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class SessionView(msgspec.Struct, frozen=True):
+class SessionOpenedView(msgspec.Struct, frozen=True):
     """The response to opening a session."""
 
     session: str
@@ -162,7 +162,7 @@ class GrantView(msgspec.Struct, frozen=True):
     mode: str
     session: str
     remaining_ms: int
-    previous: PreviousView | dict[str, PreviousView | None] | None
+    previous: PreviousHoldView | dict[str, PreviousHoldView | None] | None
     previous_horizon: int
     checkpoint: CheckpointView | dict[str, CheckpointView | None] | None
     limit: int | msgspec.UnsetType = msgspec.UNSET
@@ -239,13 +239,13 @@ class ClusterView(msgspec.Struct, frozen=True):
     state_hash: str | msgspec.UnsetType = msgspec.UNSET
 
 
-class Alive(msgspec.Struct, frozen=True):
+class LivenessView(msgspec.Struct, frozen=True):
     """The response to a liveness probe."""
 
     alive: bool
 
 
-class Ready(msgspec.Struct, frozen=True):
+class ReadinessView(msgspec.Struct, frozen=True):
     """The response to a readiness probe."""
 
     ready: bool
@@ -257,7 +257,7 @@ class SteppedDown(msgspec.Struct, frozen=True):
     leader: str
 
 
-class Reloaded(msgspec.Struct, frozen=True):
+class ConfigReloadedView(msgspec.Struct, frozen=True):
     """The response to a configuration reload."""
 
     epoch: int
@@ -295,7 +295,7 @@ def holder_view(holder: outcomes.Holder, session_ref: Callable[[str], str]) -> H
     )
 
 
-def queued_view(waiter: outcomes.WaiterView, session_ref: Callable[[str], str]) -> QueuedView:
+def build_waiter_view(waiter: outcomes.WaiterView, session_ref: Callable[[str], str]) -> QueuedView:
     """Convert a waiter to its response form, hiding its session id."""
     return QueuedView(
         session_ref(waiter.session),
@@ -309,11 +309,11 @@ def queued_view(waiter: outcomes.WaiterView, session_ref: Callable[[str], str]) 
     )
 
 
-def previous_view(previous: outcomes.Previous | None) -> PreviousView | None:
+def build_previous_hold_view(previous: outcomes.Previous | None) -> PreviousHoldView | None:
     """Convert the record of a previous hold, if any, to its response form."""
     if previous is None:
         return None
-    return PreviousView(
+    return PreviousHoldView(
         previous.token, previous.ended, previous.floor, previous.resolved, previous.failed
     )
 
@@ -323,9 +323,9 @@ def checkpoint_view(note: outcomes.StoredCheckpoint | None) -> CheckpointView | 
     return None if note is None else CheckpointView(note.token, note.value)
 
 
-def closure_view(closed: outcomes.ClosedView) -> ClosureView:
+def build_closed_key_view(closed: outcomes.ClosedView) -> ClosedKeyView:
     """Convert a closed key to its response form."""
-    return ClosureView(
+    return ClosedKeyView(
         closed.key, closed.by, closed.token, closed.ended, closed.remaining_ms, closed.result
     )
 
@@ -339,18 +339,18 @@ def deadlock_edge_view(
     )
 
 
-def lock_state(
+def build_lock_state_view(
     lock: outcomes.LockView, session_ref: Callable[[str], str], shown_max: int
 ) -> LockState:
     """Convert the state of a key to a response that lists at most `shown_max` holders and waiters each."""
     return LockState(
         lock.key,
         [holder_view(h, session_ref) for h in lock.holders[:shown_max]],
-        [queued_view(w, session_ref) for w in lock.waiters[:shown_max]],
+        [build_waiter_view(w, session_ref) for w in lock.waiters[:shown_max]],
         len(lock.waiters) + lock.more_waiters,
-        None if lock.closed is None else closure_view(lock.closed),
+        None if lock.closed is None else build_closed_key_view(lock.closed),
         checkpoint_view(lock.checkpoint),
-        previous_view(lock.previous),
+        build_previous_hold_view(lock.previous),
         holder_count=holder_count(len(lock.holders) + lock.more_holders, shown_max),
     )
 
@@ -373,7 +373,7 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         granted.mode,
         granted.session,
         granted.remaining_ms,
-        _by_key(keys, [previous_view(each) for each in granted.previous]),
+        _by_key(keys, [build_previous_hold_view(each) for each in granted.previous]),
         granted.previous_horizon,
         _by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.protocol.history_views import RecordView, record_view
+from holdfast.protocol.history_views import LockEventView, build_event_view
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from holdfast.table.event_log import EventLog, Record
+    from holdfast.table.event_log import EventLog, EventRecord
 
 
 def validate_start_revision(event_log: EventLog, after: int | None) -> int:
@@ -36,12 +36,12 @@ def events_dropped_problem(first_revision: int) -> Problem:
 
 
 def filter_events_by_prefix(
-    prefixes: tuple[str, ...], records: Iterable[Record]
-) -> list[RecordView]:
+    prefixes: tuple[str, ...], records: Iterable[EventRecord]
+) -> list[LockEventView]:
     """Return the events that concern keys under `prefixes`, listing only those keys."""
     events = []
     for record in records:
         keys = [key for key in record.keys if key.startswith(prefixes)]
         if keys:
-            events.append(record_view(record, keys))
+            events.append(build_event_view(record, keys))
     return events

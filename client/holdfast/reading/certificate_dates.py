@@ -26,18 +26,21 @@ def not_after_ms(path: Path) -> int:
     """
     with path.open("rb") as file:
         text = file.read(PEM_BYTES_MAX).decode("ascii", "replace")
-    ends = [_not_after(ssl.PEM_cert_to_DER_cert(pem)) for pem in _certificates(text)]
+    ends = [
+        _parse_der_expiry_date(ssl.PEM_cert_to_DER_cert(pem))
+        for pem in _split_pem_certificates(text)
+    ]
     if not ends:
         raise ValueError("the file holds no certificate in PEM form")
     return int(min(ends).timestamp() * 1000)
 
 
-def _certificates(text: str) -> list[str]:
+def _split_pem_certificates(text: str) -> list[str]:
     parts = text.split(BEGIN)[1:]
     return [BEGIN + part.partition(END)[0] + END for part in parts]
 
 
-def _not_after(der: bytes) -> datetime:
+def _parse_der_expiry_date(der: bytes) -> datetime:
     """Return the `notAfter` date of a DER certificate.
 
     Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter.

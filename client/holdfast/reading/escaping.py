@@ -13,19 +13,19 @@ from typing import Final
 _NOT_PRINTABLE_ASCII: Final = re.compile(r"[^\x20-\x7e]")
 
 
-def escaped(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Replace non-printable characters, including newlines, with Python escape sequences."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def escaped_lines(text: str) -> str:
+def escape_keeping_newlines(text: str) -> str:
     """Replace non-printable characters with Python escape sequences, keeping newlines."""
-    return "\n".join(map(escaped, text.split("\n")))
+    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
-def escaped_json(document: str) -> str:
+def escape_unprintable_in_json(document: str) -> str:
     """Replace non-printable characters in a JSON document with equivalent JSON escapes."""
     return _NOT_PRINTABLE_ASCII.sub(_escape_json_character, document)
 

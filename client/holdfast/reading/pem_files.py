@@ -77,7 +77,7 @@ def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 
 def _key_mismatch_error(certificate: Path, key: Path) -> PemError:
-    place = _find_leaf_position(certificate, key)
+    place = _find_cert_position_for_key(certificate, key)
     if place is None:
         detail = f"is not the key of {str(certificate)!r}; give the matching private key"
         return PemError(key, detail)
@@ -95,7 +95,7 @@ def describe_ssl_error(error: Exception) -> str:
     return (error.strerror if isinstance(error, OSError) else None) or str(error)
 
 
-def _find_leaf_position(certificate: Path, key: Path) -> int | None:
+def _find_cert_position_for_key(certificate: Path, key: Path) -> int | None:
     """Return the 1-based position of the certificate that matches a private key, or None."""
     chain = [match[0] for match in _BLOCK.finditer(certificate.read_bytes())]
     for number, block in enumerate(chain[:CHAIN_MAX], 1):

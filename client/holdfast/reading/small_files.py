@@ -32,7 +32,7 @@ def open_text_file(path: Path) -> Iterator[io.TextIOWrapper]:
         yield lines
 
 
-def strip_secret(data: bytes) -> bytes:
+def strip_bom_and_whitespace(data: bytes) -> bytes:
     """Strip the byte-order mark and surrounding whitespace from a secret.
 
     A binary secret loses only trailing newlines. UTF-16 without a byte-order mark raises `NotText`.
@@ -77,7 +77,7 @@ def choose_value_or_file(value: str | None, file: str | None) -> tuple[str | Non
     return (None, file) if file else (value, None)
 
 
-def variable_bytes(value: str) -> bytes:
+def env_variable_bytes(value: str) -> bytes:
     """Return the original bytes of an environment variable, even if they are not UTF-8."""
     return value.encode("utf-8", "surrogateescape")
 

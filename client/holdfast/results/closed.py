@@ -100,7 +100,7 @@ class Blocked:
     token: int | None
 
 
-def parse_closure(raw: object) -> Closure | None:
+def parse_closed_key(raw: object) -> Closure | None:
     """Parse the `closed` field of a lock or error response."""
     if not isinstance(raw, Mapping):
         return None
@@ -117,7 +117,7 @@ def parse_closure(raw: object) -> Closure | None:
 
 def parse_closed_page(raw: Mapping[str, Any]) -> ClosedPage:
     """Parse the response to a listing of closed keys."""
-    found = (parse_closure(each) for each in raw.get("closed") or ())
+    found = (parse_closed_key(each) for each in raw.get("closed") or ())
     return ClosedPage(tuple(each for each in found if each is not None), raw.get("next"), raw)
 
 
@@ -128,7 +128,7 @@ def parse_checkpoint(raw: object) -> Checkpoint | None:
     return Checkpoint(token=int(raw["token"]), value=str(raw["value"]))
 
 
-def checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoint | None]:
+def parse_checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoint | None]:
     """Parse the `checkpoint` field of an acquire response into a mapping by key."""
     if len(keys) == 1:
         return {keys[0]: parse_checkpoint(raw)}
@@ -142,7 +142,7 @@ def parse_fences(keys: tuple[str, ...], raw: object) -> dict[str, int]:
         return dict.fromkeys(keys, raw)
     if isinstance(raw, Mapping):
         return {key: int(raw[key]) for key in keys}
-    return {} if raw is None else dict.fromkeys(keys, _integer(raw))
+    return {} if raw is None else dict.fromkeys(keys, _require_integer_fence(raw))
 
 
 def parse_deadlock_cycle(raw: object) -> tuple[Blocked, ...]:
@@ -159,7 +159,7 @@ def parse_deadlock_cycle(raw: object) -> tuple[Blocked, ...]:
     )
 
 
-def _integer(raw: object) -> int:
+def _require_integer_fence(raw: object) -> int:
     if isinstance(raw, bool) or not isinstance(raw, int):
         raise TypeError(f"the fencing token in the response must be an integer, not {raw!r}")
     return raw

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from holdfast.results.closed import Checkpoint, checkpoints_by_key, parse_fences
+from holdfast.results.closed import Checkpoint, parse_checkpoints_by_key, parse_fences
 from holdfast.results.locks import MS_PER_SECOND, Previous, previous_by_key
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
         str(body.get("mode", "exclusive")),
         previous_by_key(keys, body.get("previous")),
         int(body.get("previous_horizon") or 0),
-        checkpoints_by_key(keys, body.get("checkpoint")),
+        parse_checkpoints_by_key(keys, body.get("checkpoint")),
         body.get("limit"),
         body.get("recovering"),
     )

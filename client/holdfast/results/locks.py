@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.results.closed import parse_checkpoint, parse_closure
-from holdfast.runtime.values import value
+from holdfast.results.closed import parse_checkpoint, parse_closed_key
+from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 MS_PER_SECOND = wire.MS_PER_SECOND
 
 
-@value
+@hashable_dataclass
 class Previous:
     """The previous hold of a key, and how it ended.
 
@@ -238,7 +238,7 @@ def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
         waiters=waiters,
         queue_length=int(raw.get("queue_length", len(waiters))),
         raw=raw,
-        closed=parse_closure(raw.get("closed")),
+        closed=parse_closed_key(raw.get("closed")),
         checkpoint=parse_checkpoint(raw.get("checkpoint")),
         previous=parse_previous_hold(raw.get("previous")),
     )

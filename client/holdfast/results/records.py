@@ -130,8 +130,8 @@ def parse_event_record(raw: Mapping[str, Any]) -> Record:
         context=raw.get("context"),
         mode=raw.get("mode"),
         limit=raw.get("limit"),
-        waited=_seconds(raw.get("waited_ms")),
-        held=_seconds(raw.get("held_ms")),
+        waited=_ms_to_seconds(raw.get("waited_ms")),
+        held=_ms_to_seconds(raw.get("held_ms")),
         ended=raw.get("ended"),
         operator=raw.get("operator"),
         reason=raw.get("reason"),
@@ -186,5 +186,5 @@ def _to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(int(wall_ms) / MS_PER_SECOND, UTC)
 
 
-def _seconds(milliseconds: int | None) -> float | None:
+def _ms_to_seconds(milliseconds: int | None) -> float | None:
     return None if milliseconds is None else milliseconds / MS_PER_SECOND

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
 from holdfast.keys import describe_keys
-from holdfast.results.closed import parse_closure, parse_deadlock_cycle
+from holdfast.results.closed import parse_closed_key, parse_deadlock_cycle
 from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code
 
@@ -34,7 +34,7 @@ def build_acquire_error(
         return Deadlock(message, keys=keys, cycle=cycle)
     if code not in CLOSED_CODES:
         return None
-    closed = parse_closure(body.get("closed"))
+    closed = parse_closed_key(body.get("closed"))
     if code == Code.IN_DOUBT:
         message = f"{describe_keys(keys)} is in doubt"
         if closed is not None:

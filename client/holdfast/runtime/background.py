@@ -38,7 +38,7 @@ class BackgroundTasks:
     def call(self, callbacks: tuple[Callable[..., object], ...], *arguments: object) -> None:
         """Run each user callback, synchronous or asynchronous, in a background task."""
         for callback in callbacks:
-            self.spawn(_call(callback, *arguments), "callback")
+            self.spawn(_run_callback(callback, *arguments), "callback")
 
     def cancel(self) -> None:
         """Cancel all background tasks except the current one."""
@@ -53,7 +53,7 @@ class BackgroundTasks:
             await asyncio.wait(rest)
 
 
-async def _call(callback: Callable[..., object], *arguments: object) -> None:
+async def _run_callback(callback: Callable[..., object], *arguments: object) -> None:
     outcome = callback(*arguments)
     if inspect.isawaitable(outcome):
         await outcome

@@ -28,7 +28,7 @@ CONTEXT_LABEL_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
 """The maximum size of the user's `context` label in bytes."""
 
 
-class ThreadHolder:
+class ThreadHolderIdentity:
     """The identity of a thread as a lock holder. Unlike a thread id, it is never reused."""
 
     __slots__ = ("__weakref__", "name", "thread")
@@ -38,7 +38,7 @@ class ThreadHolder:
         self.name: str = self.thread.name
 
 
-class ContextNames:
+class TaskAndThreadNames:
     """The registry of unique names for one client's tasks and threads."""
 
     def __init__(self) -> None:

@@ -35,7 +35,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 
-class ClientLoop:
+class EventLoopBinding:
     """The binding between an asynchronous client and its current event loop."""
 
     def __init__(
@@ -111,13 +111,13 @@ class ClientLoop:
     def _register_shutdown_hook(self) -> None:
         if sys.get_asyncgen_hooks().firstiter is None:
             return  # a simulated loop does not close generators
-        self._end = self._await_loop_shutdown()
+        self._end = self._clean_up_at_loop_shutdown()
         try:
             self._end.__anext__().send(None)  # starting the generator registers it
         except StopIteration:
             return
 
-    async def _await_loop_shutdown(self) -> AsyncGenerator[None]:
+    async def _clean_up_at_loop_shutdown(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:

@@ -37,7 +37,7 @@ class ForkCounter:
 fork_counter: Final = ForkCounter()
 
 
-def on_fork(each: Forkable) -> None:
+def register_for_fork_reset(each: Forkable) -> None:
     """Register an object, by weak reference, to be reset in every forked child."""
     _registered.add(each)
 

@@ -35,7 +35,7 @@ class DaemonThreadPool(Executor):
         self._name = name
         self._count_max = count_max
         self._forked()
-        forks.on_fork(self)
+        forks.register_for_fork_reset(self)
 
     def _forked(self) -> None:
         """Reset the pool to no threads and an empty queue, as a forked child needs."""

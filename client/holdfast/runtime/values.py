@@ -13,6 +13,6 @@ T = TypeVar("T")
 
 
 @dataclass_transform(frozen_default=True)
-def value(cls: type[T]) -> type[T]:
+def hashable_dataclass(cls: type[T]) -> type[T]:
     """Turn a class into a slotted, hashable dataclass that type checkers treat as frozen."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

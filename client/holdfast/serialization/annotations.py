@@ -14,7 +14,7 @@ from holdfast.serialization.records import field_names
 from holdfast.serialization.tagged import BUILT_IN, LITERALS
 
 
-def local_classes(function: Callable[..., object]) -> dict[str, Any]:
+def classes_in_defining_scopes(function: Callable[..., object]) -> dict[str, Any]:
     """Return the classes of the scopes that are defining `function`, which its string annotations may refer to."""
     name, found = getattr(function, "__qualname__", ""), dict[str, Any]()
     frame = inspect.currentframe()
@@ -33,7 +33,9 @@ def return_type(function: Callable[..., object], scope: dict[str, Any]) -> Any:
     if annotation is inspect.Signature.empty:
         return Any
     function = getattr(function, "func", function)  # of a partial
-    return _resolve(annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope)
+    return _evaluate_annotation(
+        annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope
+    )
 
 
 def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
@@ -51,14 +53,14 @@ def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, 
         elif id(each) not in seen:
             seen.add(id(each))
             try:
-                pending += _register(each, classes, scope, optional)
+                pending += _register_record_or_enum(each, classes, scope, optional)
             except (TypeError, NameError):
                 if pending is required:
                     raise
     return classes
 
 
-def _register(
+def _register_record_or_enum(
     kind: Any, classes: dict[str, type], scope: dict[str, Any], optional: list[Any]
 ) -> list[Any]:
     """Add a record class or an enum to `classes`, and return the further types that it requires."""
@@ -81,7 +83,7 @@ def _register(
         optional += [field.annotation for field in kind.model_fields.values()]
         return []
     return [
-        _resolve(
+        _evaluate_annotation(
             annotation,
             getattr(sys.modules.get(base.__module__), "__dict__", {}),
             scope | _nested_classes(base),
@@ -96,7 +98,7 @@ def _nested_classes(kind: type) -> dict[str, Any]:
     return {name: each for name, each in vars(kind).items() if isinstance(each, type)}
 
 
-def _resolve(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
+def _evaluate_annotation(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
     """Evaluate one annotation alone, because those beside it may name imports that only type checkers see."""
     holder = SimpleNamespace(__annotations__={"value": annotation})
     return typing.get_type_hints(holder, module, {"Any": Any, "typing": typing} | scope)["value"]

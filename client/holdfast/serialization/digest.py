@@ -18,13 +18,13 @@ from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
 
-from holdfast.serialization.records import fields_of
+from holdfast.serialization.records import field_values_by_name
 
 DIGEST_CHARACTERS: Final = 32
 """The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""
 
 
-class PayloadDigest:
+class ArgumentHasher:
     """A callable that hashes the selected arguments of one function.
 
     An argument that equals its default is left out, so that a new optional parameter does not change stored digests.
@@ -50,7 +50,7 @@ class PayloadDigest:
             if isinstance(function, partial) and name in function.keywords:
                 parameter = parameter.replace(default=parameter.empty)  # an argument, not a default
             getter = operator.attrgetter(attributes) if attributes else None
-            omitted = None if attributes else _encode_default(parameter)
+            omitted = None if attributes else _encode_parameter_default(parameter)
             self._paths.append((path, name, getter, parameter.default, omitted))
 
     def __call__(self, arguments: Mapping[str, Any]) -> str:
@@ -61,7 +61,7 @@ class PayloadDigest:
             if value is default:
                 continue
             try:
-                encoded = _encode(value if getter is None else getter(value))
+                encoded = _encode_for_hashing(value if getter is None else getter(value))
             except (TypeError, RecursionError) as error:
                 raise TypeError(
                     f"argument {path!r} cannot be compared between calls: {error}; "
@@ -72,18 +72,18 @@ class PayloadDigest:
         return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
 
 
-def _encode_default(parameter: inspect.Parameter) -> str | None:
+def _encode_parameter_default(parameter: inspect.Parameter) -> str | None:
     if parameter.kind is parameter.VAR_POSITIONAL:
-        return _encode(())
+        return _encode_for_hashing(())
     if parameter.kind is parameter.VAR_KEYWORD:
-        return _encode({})
+        return _encode_for_hashing({})
     try:
-        return _encode(parameter.default)
+        return _encode_for_hashing(parameter.default)
     except TypeError:  # no default, or one that can only be recognised by identity
         return None
 
 
-def _encode(value: Any) -> str:
+def _encode_for_hashing(value: Any) -> str:
     """Encode a value as self-delimiting text for hashing. As in JSON, tuples equal lists and UUIDs equal their text."""
     kind = type(value)
     if kind is str:
@@ -93,7 +93,7 @@ def _encode(value: Any) -> str:
     for kinds, encode in _ENCODERS:
         if isinstance(value, kinds):
             return encode(value)
-    fields = fields_of(value)
+    fields = field_values_by_name(value)
     if fields is None:
         raise TypeError(f"{kind.__name__} has no stable encoding")
     return _encode_mapping(fields)
@@ -101,7 +101,16 @@ def _encode(value: Any) -> str:
 
 def _encode_mapping(value: Mapping[Any, Any]) -> str:
     return (
-        "{" + "".join(sorted([_encode(key) + _encode(each) for key, each in value.items()])) + "}"
+        "{"
+        + "".join(
+            sorted(
+                [
+                    _encode_for_hashing(key) + _encode_for_hashing(each)
+                    for key, each in value.items()
+                ]
+            )
+        )
+        + "}"
     )
 
 
@@ -116,15 +125,15 @@ def _encode_datetime(value: datetime) -> str:
 
 _ENCODERS: Final[tuple[tuple[Any, Callable[[Any], str]], ...]] = (
     (bool | None, lambda value: f"{value};"),
-    (Enum, lambda value: _encode(value.value)),
+    (Enum, lambda value: _encode_for_hashing(value.value)),
     (Mapping, _encode_mapping),
-    (list | tuple, lambda value: "[" + "".join(map(_encode, value)) + "]"),
+    (list | tuple, lambda value: "[" + "".join(map(_encode_for_hashing, value)) + "]"),
     (str | UUID | PurePath, lambda value: f"s{len(str(value))}:{value}"),
     (int, lambda value: f"i{int(value)};"),
     (float, lambda value: f"f{(value + 0.0).hex()};"),
     (Decimal, _encode_decimal),
     (bytes | bytearray, lambda value: f"b{value.hex()};"),
-    (Set, lambda value: "<" + "".join(sorted(map(_encode, value))) + ">"),
+    (Set, lambda value: "<" + "".join(sorted(map(_encode_for_hashing, value))) + ">"),
     (datetime, _encode_datetime),
     (date | time, lambda value: f"t{value.isoformat()};"),
     (timedelta, lambda value: f"p{value // timedelta(microseconds=1)};"),

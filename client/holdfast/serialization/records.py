@@ -23,7 +23,7 @@ def field_names(kind: Any) -> tuple[str, ...] | None:
     return tuple(kind.model_fields) if hasattr(kind, "model_construct") else None
 
 
-def fields_of(value: object) -> dict[str, Any] | None:
+def field_values_by_name(value: object) -> dict[str, Any] | None:
     """Return the fields of a record by name, or None for any other value."""
     names = field_names(type(value))
     if names is None:

@@ -41,15 +41,15 @@ class ResultCodec:
         self._classes = collect_result_classes(annotation, scope)
         is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
         options = typing.get_args(annotation) if is_union else (annotation,)
-        self._decoders = [decoder for each in options if (decoder := _decoder_for(each))]
+        self._decoders = [decoder for each in options if (decoder := _plain_json_decoder_for(each))]
         self._accepts_text = any(each in (str, Any, object) for each in options)
 
     def encode(self, value: object) -> str:
         """Encode a return value as JSON text that decodes to an equal value."""
-        text = self.encode_plain(value)
+        text = self.encode_json_if_lossless(value)
         if text is None:
             text = _encode({_TAG: to_tagged(value, self._classes)}).decode()
-            if not self._is_same(self.decode(text), value):
+            if not self._equal_in_type_and_value(self.decode(text), value):
                 raise ValueError("the result changes when it is stored and read back")
         if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
             raise ValueError(
@@ -77,15 +77,15 @@ class ResultCodec:
             return text
         raise ValueError("; ".join(reasons) or "the return type cannot be read from plain JSON")
 
-    def encode_plain(self, value: object) -> str | None:
+    def encode_json_if_lossless(self, value: object) -> str | None:
         """Return `value` as plain JSON, or None if that would not restore it."""
         try:
             text = _encode(value).decode()
-            return text if self._is_same(self.decode(text), value) else None
+            return text if self._equal_in_type_and_value(self.decode(text), value) else None
         except CONVERSION_ERRORS:
             return None
 
-    def _is_same(self, copy: Any, value: Any) -> bool:
+    def _equal_in_type_and_value(self, copy: Any, value: Any) -> bool:
         kind = type(value)
         if kind is not type(copy):
             return False
@@ -102,7 +102,7 @@ class ResultCodec:
         return _encode(to_tagged(copy, self._classes)) == expected
 
 
-def _decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None:
+def _plain_json_decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None:
     """Return a decoder of plain JSON, or None for a type that needs the tagged form."""
     try:
         return msgspec.json.Decoder(

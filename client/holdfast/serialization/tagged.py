@@ -14,7 +14,7 @@ from enum import Enum
 from typing import Any, Final
 from uuid import UUID
 
-from holdfast.serialization.records import build_record, fields_of
+from holdfast.serialization.records import build_record, field_values_by_name
 
 LITERALS: Final = frozenset({str, int, bool, type(None)})
 
@@ -60,7 +60,7 @@ def to_tagged(value: Any, classes: Mapping[str, type]) -> Any:
         return [name, sorted(items, key=repr) if kind in (set, frozenset) else items]
     if isinstance(value, Enum):
         return [name, to_tagged(value.value, classes)]
-    fields = fields_of(value) or {}
+    fields = field_values_by_name(value) or {}
     return [name, {field: to_tagged(each, classes) for field, each in fields.items()}]
 
 

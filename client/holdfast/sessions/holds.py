@@ -98,7 +98,7 @@ class HoldRegistry:
         held = {grant.token: grant for on_key in self._by_key.values() for grant in on_key.values()}
         return [each for each in held.values() if getattr(each._holder, "thread", None) in running]
 
-    def fail_unfinished(self, *, include_plain: bool) -> None:
+    def mark_open_holds_failed(self, *, include_plain: bool) -> None:
         """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
         for on_key in self._by_key.values():
             for grant in on_key.values():
@@ -208,19 +208,19 @@ class HoldRegistry:
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> Grant | None:
         """Re-enter and return the holder's valid grant that covers these keys in the same mode, or return None."""
-        for grant in self._valid_grants(keys[0], holder):
+        for grant in self._unexpired_grants_of_holder(keys[0], holder):
             is_same_mode = (grant.mode, grant.limit) == (options.mode, options.limit)
             if is_same_mode and set(keys) <= set(grant.keys):
                 grant._entries += 1
                 return grant
         return None
 
-    def refuse_reentry(
+    def raise_if_self_deadlock(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, owner: str | None
     ) -> None:
         """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
         for key in keys:
-            for grant in self._valid_grants(key, holder):
+            for grant in self._unexpired_grants_of_holder(key, holder):
                 if grant.mode == options.mode == "shared":
                     continue
                 itself = Holder(grant.token, None, owner, grant.mode, grant.remaining())
@@ -231,7 +231,7 @@ class HoldRegistry:
                     holders=(itself,),
                 )
 
-    def _valid_grants(self, key: str, holder: object) -> list[Grant]:
+    def _unexpired_grants_of_holder(self, key: str, holder: object) -> list[Grant]:
         found = self._by_key.get(key, {}).values()
         return [each for each in found if each._holder is holder and each.remaining() > 0.0]
 

@@ -123,7 +123,7 @@ class HoldTimeLimit:
 
 
 @dataclass(slots=True)
-class RequestIds:
+class RequestIdAllocator:
     """Allocates the acquire request ids of a session, and tracks which are settled.
 
     An id is settled once the client will never resend it: its outcome is known or its cancellation was acknowledged. The
@@ -161,6 +161,6 @@ class RequestIds:
         return self.open[0] - 1 if self.open else self.last
 
     @property
-    def retained_count(self) -> int:
+    def retained_outcome_count(self) -> int:
         """The number of outcomes that the cluster must retain, counted from the oldest unsettled request id."""
         return self.last - self.settled

@@ -37,7 +37,7 @@ RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 
 
-class SessionPort(Protocol):
+class SessionProtocol(Protocol):
     """The part of a session that its background tasks use."""
 
     ended: asyncio.Future[str]
@@ -70,7 +70,7 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        session: SessionPort,
+        session: SessionProtocol,
         requester: Requester,
         lease: Lease,
         holds: Mapping[int, Grant],
@@ -132,7 +132,7 @@ class LeaseKeeper:
                     request,
                     give_up_at=math.inf,
                     attempt_seconds=seconds,
-                    on_failure=self._renewal_failed,
+                    on_failure=self._record_renewal_failure,
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
                 log.warning("lease renewal failed, retrying: %s", error)
@@ -150,11 +150,11 @@ class LeaseKeeper:
             session.end_if_gone(response)
             if session.ended.done():
                 return
-            self._renewal_failed(str(error_from_response(response)))
+            self._record_renewal_failure(str(error_from_response(response)))
             log.warning("lease renewal failed, retrying: %s", error_from_response(response))
             await fail_over_and_back_off(self._requester, response, lease.ttl)
 
-    def _renewal_failed(self, message: str) -> None:
+    def _record_renewal_failure(self, message: str) -> None:
         self.lease.renewals_failed += 1
         self.last_failure = message
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
-from holdfast.protocol.bodies import OpenBody
+from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
@@ -63,7 +63,7 @@ class SessionPool:
         """Return the number of open sessions."""
         return len(self._open)
 
-    def ready_shared_session(self, now: float) -> Session | None:
+    def shared_session_if_usable(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
         shared = self._shared
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
@@ -102,7 +102,7 @@ class SessionPool:
     async def _open_session(self, ttl: float) -> Session:
         self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
-        request = OpenBody(round(ttl * MS_PER_SECOND), session_id, self._settings.owner)
+        request = OpenSessionBody(round(ttl * MS_PER_SECOND), session_id, self._settings.owner)
         give_up_at = self._requester.clock.now() + self._settings.timeout
         response = (await self._requester.request(request, give_up_at=give_up_at)).response
         if response.code is not None:
@@ -119,10 +119,10 @@ class SessionPool:
         if self.is_closed:
             await session.close(CLOSE_SECONDS)
             raise ClientClosed("the client was closed")
-        self._register(session)
+        self._track_open_session(session)
         return session
 
-    def _register(self, session: Session) -> None:
+    def _track_open_session(self, session: Session) -> None:
         self._open[session] = None
         session.ended.add_done_callback(lambda _: self._on_session_ended(session))
 
@@ -133,7 +133,7 @@ class SessionPool:
         self._opening = None
         for session in list(self._open):
             session.resume(self._background, is_held=self._holds.are_manual(session.tokens()))
-            self._register(session)
+            self._track_open_session(session)
 
     def _on_session_ended(self, session: Session) -> None:
         self._open.pop(session, None)
@@ -155,7 +155,7 @@ class SessionPool:
 
     async def _close_all(self) -> None:
         try:
-            self._holds.fail_unfinished(include_plain=self.has_failed or terminated.is_set())
+            self._holds.mark_open_holds_failed(include_plain=self.has_failed or terminated.is_set())
             still_open = [each for each in self._open if not each.ended.done()]
             closing = (
                 each.close(CLOSE_SECONDS, self.held_by_running_threads) for each in still_open

@@ -23,7 +23,7 @@ from holdfast.connection.requester import (
     SESSION_GONE_CODES,
     FinalResponse,
     capped_wait_ms,
-    wait_attempt_timeout,
+    waiting_acquire_timeout,
 )
 from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS
 from holdfast.connection.transport import PushTransport, Response
@@ -32,12 +32,12 @@ from holdfast.grant import LEASE_EXPIRED_MESSAGE, exceeded_time_limit
 from holdfast.keys import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import CloseBody, Request
+from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
 from holdfast.results.granted import Granted, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import session_requests
-from holdfast.sessions.lease import Lease, RequestIds
+from holdfast.sessions.lease import Lease, RequestIdAllocator
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.unacknowledged import HOLD_ENDED_CODES, CleanupRetrier
 
@@ -87,13 +87,13 @@ class Session:
         """
         self.id: Final = session_id
         self.lease: Final = lease
-        self.ids: Final = RequestIds()
+        self.ids: Final = RequestIdAllocator()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._requester = requester
         self._clock = requester.clock
         self._request_timeout = request_timeout
         self._callbacks = callbacks
-        self._forget = forget
+        self._discard_finished_task = forget
         self._background = BackgroundTasks()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
@@ -302,7 +302,7 @@ class Session:
             self._unacknowledged.outcomes[grant.token] = request
         give_up_at = self._clock.now() + self._request_timeout
         try:
-            response = await session_requests.request_with_fallback(
+            response = await session_requests.send_with_old_release_fallback(
                 self._requester, request, give_up_at, self.ended, first
             )
         except BaseException as error:
@@ -365,8 +365,8 @@ class Session:
 
     def mark_completed(self, grant: Grant) -> None:
         """Unregister a hold whose completion the cluster has acknowledged."""
-        self._forget(grant)
-        grant._released()
+        self._discard_finished_task(grant)
+        grant._mark_released()
         self._holds.pop(grant.token, None)
         self.end_if_idle()
 
@@ -385,11 +385,11 @@ class Session:
         grant = self._holds.get(token)
         if grant is not None:
             self.mark_lost(grant, LossCode.FORCED, ENDED_BY_OPERATOR)
-        elif self.ids.retained_count > 0:
+        elif self.ids.retained_outcome_count > 0:
             return
-        self._unacknowledged.acknowledge_forced(token)
+        self._unacknowledged.acknowledge_forced_release(token)
 
-    def release_unused(self, token: int) -> None:
+    def release_late_grant(self, token: int) -> None:
         """Release a grant that arrived after the session ended locally. It was never used, so it need not expire."""
         request = bodies.ReleaseBody(token, self.id, "unused")
         self._unacknowledged.outcomes[token] = request
@@ -399,7 +399,7 @@ class Session:
     def _send_waiting_acquire(self, entry: Entry, left: float) -> PendingCall | None:
         """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
         entry[5] = capped_wait_ms(left)
-        sent = self._requester.send(entry, wait_attempt_timeout(left + self._request_timeout))
+        sent = self._requester.send(entry, waiting_acquire_timeout(left + self._request_timeout))
         if sent is not None:
             self._waits.add(sent)
         return sent
@@ -421,7 +421,7 @@ class Session:
             return self._requester.request(
                 request_for(0), give_up_at=now + self._request_timeout, first=first
             )
-        return self._requester.request_with_wait(
+        return self._requester.send_waiting_acquire(
             request_for,
             wait_until=wait_until,
             request_timeout=self._request_timeout,
@@ -453,8 +453,8 @@ class Session:
         The grant is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
         """
         self._holds.pop(grant.token, None)
-        is_newly_lost = grant._lose(code, reason)
-        self._forget(grant)
+        is_newly_lost = grant._mark_lost(code, reason)
+        self._discard_finished_task(grant)
         if is_newly_lost:
             for cancel in list(grant._cancel_bodies):
                 cancel()
@@ -488,7 +488,7 @@ class Session:
 
     def end_if_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
-        if not self.is_open and not self._holds and self.ids.retained_count == 0:
+        if not self.is_open and not self._holds and self.ids.retained_outcome_count == 0:
             self.end("the session was replaced")
 
     def _on_push(self, forced: tuple[int, ...] | None) -> None:
@@ -514,9 +514,13 @@ class Session:
     async def _close(self, seconds: float) -> bool:
         """Close the session at the cluster, or leave it to expire if unfinished holds cannot be reported first."""
         give_up_at = self._clock.now() + seconds
-        if not await self._send_all_best_effort(self._unacknowledged.before_close(), seconds):
+        if not await self._send_all_best_effort(
+            self._unacknowledged.requests_due_before_close(), seconds
+        ):
             return False
-        return await self._send_best_effort(CloseBody(self.id), give_up_at - self._clock.now())
+        return await self._send_best_effort(
+            CloseSessionBody(self.id), give_up_at - self._clock.now()
+        )
 
     async def _send_all_best_effort(self, requests: list[Request], seconds: float) -> bool:
         """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
@@ -532,7 +536,7 @@ class Session:
         """Send a cleanup request and return whether it succeeded. If it fails, the session's expiry frees the locks."""
         give_up_at = self._clock.now() + seconds
         try:
-            response = await session_requests.request_with_fallback(
+            response = await session_requests.send_with_old_release_fallback(
                 self._requester, request, give_up_at
             )
         except (Unreachable, UnknownOutcome) as error:

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import FailedAttempt, Response
     from holdfast.options import LockOptions
-    from holdfast.sessions.lease import RequestIds
+    from holdfast.sessions.lease import RequestIdAllocator
 
 log: logging.Logger = logging.getLogger("holdfast")
 
 
 def build_acquire(
     session: str,
-    ids: RequestIds,
+    ids: RequestIdAllocator,
     request_id: int,
     keys: tuple[str, ...],
     context: str | None,
@@ -42,7 +42,7 @@ def build_acquire(
     )
 
 
-async def request_with_fallback(
+async def send_with_old_release_fallback(
     requester: Requester,
     request: Request,
     give_up_at: float,

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.protocol.requests import Request
     from holdfast.runtime.background import BackgroundTasks
-    from holdfast.sessions.lease import Lease, RequestIds
-    from holdfast.sessions.lease_keeper import SessionPort
+    from holdfast.sessions.lease import Lease, RequestIdAllocator
+    from holdfast.sessions.lease_keeper import SessionProtocol
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -33,7 +33,7 @@ class CleanupRetrier:
     """Retries one session's unacknowledged releases and cancels in the background."""
 
     def __init__(
-        self, session: SessionPort, requester: Requester, lease: Lease, ids: RequestIds
+        self, session: SessionProtocol, requester: Requester, lease: Lease, ids: RequestIdAllocator
     ) -> None:
         self._session = session
         self._requester = requester
@@ -55,9 +55,9 @@ class CleanupRetrier:
     def requests(self) -> list[Request]:
         """Return all unacknowledged releases and cancels, for a caller that cannot close the session."""
         plain = [each for each in self._releases if each.outcome is None]
-        return [*plain, *self.before_close()]
+        return [*plain, *self.requests_due_before_close()]
 
-    def before_close(self) -> list[Request]:
+    def requests_due_before_close(self) -> list[Request]:
         """Return the requests that must precede a close, because the close would record their holds as finished work."""
         cancels = [bodies.CancelBody(self._session.id, each) for each in self._ids.unsettled()]
         return [*self.outcomes.values(), *cancels]
@@ -71,19 +71,19 @@ class CleanupRetrier:
     def withdraw(self, request_id: int) -> None:
         """Cancel an acquire with an unknown outcome in the background, removing its waiter or its hold."""
         if not self._session.ended.done():
-            self._background.spawn(self._withdraw(request_id), "withdraw")
+            self._background.spawn(self._cancel_acquire_with_retries(request_id), "withdraw")
 
-    def acknowledge_forced(self, token: int) -> None:
+    def acknowledge_forced_release(self, token: int) -> None:
         """Confirm to the cluster that the holder has seen a forced release."""
         if not self._session.ended.done():
-            self._background.spawn(self._acknowledge_forced(token), "acknowledge")
+            self._background.spawn(self._send_forced_release_ack(token), "acknowledge")
 
-    async def _withdraw(self, request_id: int) -> None:
+    async def _cancel_acquire_with_retries(self, request_id: int) -> None:
         await self._retry_until_acknowledged(bodies.CancelBody(self._session.id, request_id))
         self._ids.settle(request_id)
         self._session.end_if_idle()
 
-    async def _acknowledge_forced(self, token: int) -> None:
+    async def _send_forced_release_ack(self, token: int) -> None:
         request = bodies.ReleaseBody(token, self._session.id)
         # The expected response is `not_held`. The end of the session cancels the retries.
         final = await self._requester.request(request, give_up_at=math.inf)
@@ -91,7 +91,7 @@ class CleanupRetrier:
 
     async def _retry_until_acknowledged(self, request: Request) -> None:
         while True:
-            response = await session_requests.request_with_fallback(
+            response = await session_requests.send_with_old_release_fallback(
                 self._requester, request, math.inf
             )
             if response.code is None:

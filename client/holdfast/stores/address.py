@@ -20,7 +20,11 @@ from urllib.parse import unquote
 from holdfast import wire
 from holdfast.extras import install_command
 from holdfast.stores import capabilities
-from holdfast.stores.store_address import DirectServerAddress, StoreAddress, memory_file
+from holdfast.stores.store_address import (
+    StoreAddress,
+    UnpooledPostgresAddress,
+    parse_memory_store_path,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,7 +48,7 @@ _DIRECT: Final = re.compile(
 EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, redis://host:6379/0"
 
 
-def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
+def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
     """Parse the endpoints given to `connect` as a store address, or return None if they name a cluster.
 
     Raises:
@@ -60,7 +64,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
                 f"a store takes one address, not {len(parts)}; only a cluster has several"
             )
         endpoints = parts[0]
-    url = _with_full_scheme(endpoints.strip())
+    url = _normalize_postgres_scheme(endpoints.strip())
     scheme = _scheme(url)
     if scheme in ("", *CLUSTER_SCHEMES):
         return None
@@ -94,7 +98,7 @@ def parse_store(endpoints: str | Sequence[str]) -> StoreAddress | None:
             )
         _require_package(driver, "postgres", shown)
         url = f"postgresql+{driver}://{_strip_scheme(url)}"
-        where = None if direct is None else _parse_direct_address(direct)
+        where = None if direct is None else _parse_pooler_bypass_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where)
     if kind in ("redis", "rediss", "unix"):
         shown = mask_passwords(url)
@@ -109,7 +113,7 @@ def normalize_sql_url(url: str) -> str:
     Raises:
         ValueError: The URL names an asyncio driver.
     """
-    url = _with_full_scheme(url)
+    url = _normalize_postgres_scheme(url)
     scheme = _scheme(url)
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCIO_DRIVERS:
@@ -135,7 +139,9 @@ def mask_passwords(url: str) -> str:
     return _PASSWORD_IN_QUERY.sub(r"\1=***", _PASSWORD.sub(r"\1:***@", url))
 
 
-def open_store(address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> Transport:
+def create_store_transport(
+    address: StoreAddress, clock: Clock, draw: Callable[[], float]
+) -> Transport:
     """Create the client transport for a store. Only a file-backed memory store does I/O at this point."""
     store = address.capabilities.store
     if store.startswith("memory"):
@@ -164,12 +170,16 @@ def capabilities_of(endpoints: str | Sequence[str]) -> Capabilities:
         ValueError: The address is invalid.
         ModuleNotFoundError: The store needs an extra that is not installed.
     """
-    address = parse_store(endpoints)
+    address = parse_store_address(endpoints)
     return capabilities.CLUSTER if address is None else address.capabilities
 
 
 def _memory_capabilities(url: str) -> Capabilities:
-    return capabilities.MEMORY if memory_file(url) is None else capabilities.MEMORY_WITH_FILE
+    return (
+        capabilities.MEMORY
+        if parse_memory_store_path(url) is None
+        else capabilities.MEMORY_WITH_FILE
+    )
 
 
 def _scheme(address: str) -> str:
@@ -178,7 +188,7 @@ def _scheme(address: str) -> str:
     return scheme.lower() if found else ""
 
 
-def _with_full_scheme(url: str) -> str:
+def _normalize_postgres_scheme(url: str) -> str:
     """Rewrite the common `postgres://` scheme to `postgresql://`, which SQLAlchemy requires."""
     return f"postgresql://{_strip_scheme(url)}" if _scheme(url) == "postgres" else url
 
@@ -208,14 +218,14 @@ def _parse_fence_floor(text: str) -> int:
     return int(text)
 
 
-def _parse_direct_address(text: str) -> DirectServerAddress:
+def _parse_pooler_bypass_address(text: str) -> UnpooledPostgresAddress:
     found = _DIRECT.fullmatch(text)
     if found is None:
         raise ValueError(
             f"direct= must be host, host:port or host:port/database of the server behind the pooler, not {text!r}"
         )
     port = None if found["port"] is None else int(found["port"])
-    return DirectServerAddress(found["host"].strip("[]"), port, found["database"])
+    return UnpooledPostgresAddress(found["host"].strip("[]"), port, found["database"])
 
 
 def _require_package(module: str, extra: str, shown: str) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 import msgspec
 
-from holdfast.protocol.views import closure_view
+from holdfast.protocol.views import build_closed_key_view
 from holdfast.table import refusals
 from holdfast.wire import Code
 
@@ -56,17 +56,17 @@ class Refusal(Exception):
         self.extra = extra
 
 
-def _from_table(refused: Refused, **extra: Any) -> Refusal:
+def _convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
     """Build a store refusal with the code and text of a lock table refusal."""
     return Refusal(Code(refused.code), refused.detail, **extra)
 
 
-def overloaded(detail: str) -> Refusal:
+def overloaded_refusal(detail: str) -> Refusal:
     """Build the refusal for a temporary overload, after which a retry may succeed."""
     return Refusal(Code.OVERLOADED, detail, retry_after_ms=RETRY_AFTER_MS)
 
 
-def session_gone(ended: str | None) -> Refusal:
+def session_gone_refusal(ended: str | None) -> Refusal:
     """Build the refusal for a session that has ended or, if `ended` is None, is unknown."""
     if ended is None:
         return Refusal(
@@ -85,7 +85,7 @@ def not_held(ended: str | None) -> Refusal:
     return Refusal(Code.NOT_HELD, f"the hold has ended: {ended}", ended=ended)
 
 
-def request_conflict(detail: str) -> Refusal:
+def request_id_conflict_refusal(detail: str) -> Refusal:
     """Build the refusal for a request id that was reused or already acknowledged."""
     return Refusal(Code.CONFLICT, detail, field="request_id")
 
@@ -96,19 +96,19 @@ REQUEST_ID_SETTLED_MESSAGE: Final = (
 REQUEST_ID_REUSED_MESSAGE: Final = "the request id was already used for a different request"
 
 
-def wait_timed_out(detail: str = "the wait timed out") -> Refusal:
+def wait_timeout_refusal(detail: str = "the wait timed out") -> Refusal:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refusal(Code.WAIT_TIMEOUT, detail)
 
 
-def superseded() -> Refusal:
+def superseded_by_retry_error() -> Refusal:
     """Build the error for a waiting call that a retry with the same request id has replaced."""
     return Refusal(
         Code.UNKNOWN_OUTCOME, "a retry with the same request id has taken over this wait"
     )
 
 
-def too_many_requests() -> Refusal:
+def unacknowledged_limit_refusal() -> Refusal:
     """Build the refusal for a session with too many unacknowledged outcomes."""
     return Refusal(
         Code.LIMIT_REACHED,
@@ -117,19 +117,24 @@ def too_many_requests() -> Refusal:
     )
 
 
-def held(holders: list[HolderView], queue_length: int) -> Refusal:
+def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
-    return _from_table(refusals.held((), 0, 0), holders=tuple(holders), queue_length=queue_length)
+    return _convert_table_refusal(
+        refusals.key_held_refusal((), 0, 0), holders=tuple(holders), queue_length=queue_length
+    )
 
 
-def closed_key(closure: ClosedView) -> Refusal:
+def closed_key_refusal(closure: ClosedView) -> Refusal:
     """Build the refusal for a key that is done or in doubt, with the same text as a cluster."""
-    return _from_table(refusals.closed(closure), closed=msgspec.to_builtins(closure_view(closure)))
+    return _convert_table_refusal(
+        refusals.closed_key_refusal(closure),
+        closed=msgspec.to_builtins(build_closed_key_view(closure)),
+    )
 
 
 def payload_mismatch() -> Refusal:
     """Build the refusal for an idempotency key that is reused with different arguments."""
-    return _from_table(refusals.payload_mismatch())
+    return _convert_table_refusal(refusals.payload_mismatch())
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +146,7 @@ class DoneResult:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreAcquire:
+class StoreAcquireRequest:
     """An acquire request to a SQL or Redis store."""
 
     session: str
@@ -229,7 +234,7 @@ class Store(Protocol):
         """Close a session, idempotently, and return the tokens that were released."""
         ...
 
-    async def acquire(self, request: StoreAcquire) -> Granted:
+    async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
         ...
 
@@ -259,7 +264,7 @@ class Store(Protocol):
 
 
 @runtime_checkable
-class RecordStore(Protocol):
+class OnceResultStore(Protocol):
     """The additional operations of a store that supports `once` attempts and stored results."""
 
     async def complete(

@@ -65,21 +65,21 @@ class LeaseClock(GuaranteeLevel):
     STEADY = "steady"  # unaffected by wall clock changes
 
 
-class SeveralKeys(GuaranteeLevel):
+class AtomicMultiKeySupport(GuaranteeLevel):
     """Whether a store can lock several keys atomically."""
 
     NO = "no"
     ALL_OR_NONE = "all_or_none"
 
 
-class Waiting(GuaranteeLevel):
+class WaiterWakeupMethod(GuaranteeLevel):
     """The way in which a waiter learns that a lock has become available."""
 
     POLLING = "polling"  # at growing intervals
     PUSHED = "pushed"  # a message wakes it
 
 
-class Calls(GuaranteeLevel):
+class SupportedOperations(GuaranteeLevel):
     """The set of operations that a store supports."""
 
     LOCKS = "locks"  # exclusive locks only
@@ -110,9 +110,9 @@ class Capabilities:
     failover: Failover
     fairness: Fairness
     clock: LeaseClock
-    several_keys: SeveralKeys
-    waiting: Waiting
-    calls: Calls
+    several_keys: AtomicMultiKeySupport
+    waiting: WaiterWakeupMethod
+    calls: SupportedOperations
     notes: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def values(self) -> dict[str, GuaranteeLevel]:
@@ -132,9 +132,9 @@ CLUSTER: Final = Capabilities(
     failover=Failover.KEEPS,
     fairness=Fairness.QUEUE,
     clock=LeaseClock.STEADY,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.PUSHED,
-    calls=Calls.ALL,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.PUSHED,
+    calls=SupportedOperations.ALL,
     notes={
         "durability": "A majority writes each change to disk (fdatasync) before it is acknowledged.",
         "failover": "After the loss of the leader there are no grants during one election. No lease is lost.",
@@ -148,9 +148,9 @@ MEMORY: Final = Capabilities(
     failover=Failover.NONE,
     fairness=Fairness.QUEUE,
     clock=LeaseClock.STEADY,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.PUSHED,
-    calls=Calls.ALL,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.PUSHED,
+    calls=SupportedOperations.ALL,
     notes={
         "fencing": "Tokens start at 1 in each process. `memory:///path/to/file` keeps them rising.",
         "durability": "Threads and event loops of one process share the locks. Another process has its own.",
@@ -173,9 +173,9 @@ SQLITE: Final = Capabilities(
     failover=Failover.NONE,
     fairness=Fairness.QUEUE,
     clock=LeaseClock.WALL,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.POLLING,
-    calls=Calls.ONCE,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.POLLING,
+    calls=SupportedOperations.ONCE,
     notes={
         "fencing": "Tokens follow the clock, so they rise even if the file is removed or replaced by an older copy. In a "
         "file of an earlier release they continue by one; `fence_floor` raises them.",
@@ -192,9 +192,9 @@ POSTGRESQL: Final = Capabilities(
     failover=Failover.MAY_LOSE,
     fairness=Fairness.QUEUE,
     clock=LeaseClock.WALL,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.PUSHED,
-    calls=Calls.ONCE,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.PUSHED,
+    calls=SupportedOperations.ONCE,
     notes={
         "calls": _SQL_RECORDS + " A failover to an asynchronous standby can lose the newest ones.",
         "durability": "Needs `synchronous_commit`, which is on by default.",
@@ -213,9 +213,9 @@ REDIS: Final = Capabilities(
     failover=Failover.MAY_LOSE,
     fairness=Fairness.QUEUE,
     clock=LeaseClock.WALL,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.PUSHED,
-    calls=Calls.LOCKS,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.PUSHED,
+    calls=SupportedOperations.LOCKS,
     notes={
         "fencing": "Tokens follow the server's clock, so they rise even if the server has lost data. They can repeat if this "
         "clock is set back, or if a replica with a slower clock takes over.",
@@ -234,9 +234,9 @@ REDIS_PORT: Final = Capabilities(
     failover=Failover.KEEPS,
     fairness=Fairness.NONE,
     clock=LeaseClock.STEADY,
-    several_keys=SeveralKeys.ALL_OR_NONE,
-    waiting=Waiting.POLLING,
-    calls=Calls.LOCKS,
+    several_keys=AtomicMultiKeySupport.ALL_OR_NONE,
+    waiting=WaiterWakeupMethod.POLLING,
+    calls=SupportedOperations.LOCKS,
     notes={
         "fencing": "The command `FENCE key value` returns the token of a lock.",
         "durability": "A majority writes each change to disk (fdatasync) before it is acknowledged.",
@@ -271,7 +271,7 @@ def parse_requirements(require: str | Sequence[str]) -> dict[str, GuaranteeLevel
     return wanted
 
 
-def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
+def check_requirements(capabilities: Capabilities, require: str | Sequence[str]) -> None:
     """Raise `Unsuitable` if a store does not meet the requirements, or `ValueError` if they are malformed."""
     has = capabilities.values()
     for name, least in parse_requirements(require).items():
@@ -279,7 +279,8 @@ def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
             note = capabilities.notes.get(name)
             because = f" {note}" if note else ""
             met_by = (
-                ", ".join(each.store for each in find_stores_meeting(name, least)) or "no store"
+                ", ".join(each.store for each in find_stores_with_capability(name, least))
+                or "no store"
             )
             raise Unsuitable(
                 f"{name}={least.value} is required, and {capabilities.store} gives only {name}={has[name].value}."
@@ -287,12 +288,12 @@ def check(capabilities: Capabilities, require: str | Sequence[str]) -> None:
             )
 
 
-def find_stores_meeting(name: str, least: GuaranteeLevel) -> tuple[Capabilities, ...]:
+def find_stores_with_capability(name: str, least: GuaranteeLevel) -> tuple[Capabilities, ...]:
     """Return the stores whose capability `name` is at least at level `least`."""
     return tuple(each for each in ALL if each.values()[name].strength >= least.strength)
 
 
-def as_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
+def build_comparison_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
     """Return a comparison table with a header row of store names and one row per capability."""
     columns = list(stores)
     rows = [["", *(each.store for each in columns)]]
@@ -300,9 +301,9 @@ def as_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
     return rows
 
 
-def as_markdown() -> str:
+def render_reference_page() -> str:
     """Render the page docs/reference/capabilities.md."""
-    head, *rows = as_rows(ALL)
+    head, *rows = build_comparison_rows(ALL)
     lines = [
         "# Store guarantees",
         "",
@@ -401,4 +402,4 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
 }
 
 if __name__ == "__main__":
-    print(as_markdown(), end="")  # noqa: T201 - the output is the generated page
+    print(render_reference_page(), end="")  # noqa: T201 - the output is the generated page

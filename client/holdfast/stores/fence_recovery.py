@@ -24,16 +24,16 @@ servers keeps 14 digits, which this unit needs until the year 2286.
 """
 
 
-def first_fence(wall_ms: int) -> int:
+def fence_from_clock(wall_ms: int) -> int:
     """Return the first fencing token of an empty store, given its clock in Unix milliseconds."""
     return wall_ms * FENCES_PER_MS
 
 
-FOLLOWS_CLOCK_FROM: Final = first_fence(1_577_836_800_000)
+FOLLOWS_CLOCK_FROM: Final = fence_from_clock(1_577_836_800_000)
 """The token (the clock value of 2020) from which a counter follows the clock. Lower counters are from older versions."""
 
 
 def next_fence(last: int, wall_ms: int, floor: int = 0) -> int:
     """Return the next fencing token above both `last` (0 for an empty store) and `floor`."""
     follows_clock = last == 0 or last >= FOLLOWS_CLOCK_FROM
-    return max(last + 1, floor + 1, first_fence(wall_ms) if follows_clock else 0)
+    return max(last + 1, floor + 1, fence_from_clock(wall_ms) if follows_clock else 0)

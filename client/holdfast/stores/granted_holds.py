@@ -6,7 +6,7 @@
 
 Invariants:
 * A hold is removed from this list when its release is SENT, so that a renewal that overtakes the release reports no loss.
-* If a renewal finds holds missing, it asks `still_held` once more before it treats them as lost.
+* If a renewal finds holds missing, it asks `filter_unreleased_tokens` once more before it treats them as lost.
 * The list is limited. A hold that drops out of it is not compared.
 """
 
@@ -61,6 +61,6 @@ class GrantedHolds:
         with self._gate:
             return {each.token: each.keys for each in self._sessions.get(session, {}).values()}
 
-    def still_held(self, session: str, missing: Iterable[int]) -> set[int]:
+    def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""
         return set(missing) & self.keys_by_token(session).keys()

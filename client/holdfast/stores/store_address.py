@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class DirectServerAddress:
+class UnpooledPostgresAddress:
     """The address of the PostgreSQL server behind a pooler. Fields that are None default to those of the main address."""
 
     host: str
@@ -31,10 +31,10 @@ class StoreAddress:
     shown: str
     capabilities: Capabilities
     fence_floor: int = 0
-    direct: DirectServerAddress | None = None
+    direct: UnpooledPostgresAddress | None = None
 
 
-def memory_file(url: str) -> Path | None:
+def parse_memory_store_path(url: str) -> Path | None:
     """Return the path in `memory:///path/to/file`, or None if the address has no file."""
     rest = url.partition("://")[2]
     return Path(rest) if rest.startswith("/") and rest != "/" else None

@@ -12,7 +12,7 @@ import threading
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.errors import ClientClosed
-from holdfast.stores.base import overloaded
+from holdfast.stores.base import overloaded_refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,7 +56,7 @@ class StoreThreadPool:
         try:
             self._queue.put_nowait((work, done))
         except queue.Full:
-            raise overloaded(
+            raise overloaded_refusal(
                 f"{QUEUED_CALLS_MAX} calls of this client are waiting for the store"
             ) from None
         return done

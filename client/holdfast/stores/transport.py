@@ -1,6 +1,6 @@
 """The transport for the SQL and Redis stores, which turns typed requests into calls of `base.Store`.
 
-`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a `base.RecordStore` also has
+`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a `base.OnceResultStore` also has
 attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
 """
 
@@ -18,9 +18,9 @@ from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, check_field_types
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import StatusBody
-from holdfast.protocol.views import closure_view, previous_view
+from holdfast.protocol.views import build_closed_key_view, build_previous_hold_view
 from holdfast.results import locks
-from holdfast.stores.base import DoneResult, RecordStore, Refusal, Store, StoreAcquire
+from holdfast.stores.base import DoneResult, OnceResultStore, Refusal, Store, StoreAcquireRequest
 from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
 from holdfast.table.outcomes import Completed, Resolved
 
@@ -48,7 +48,7 @@ class StoreTransport:
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
-        self._records = store if isinstance(store, RecordStore) else None
+        self._records = store if isinstance(store, OnceResultStore) else None
         self._clock = clock
         self._is_closed = False
 
@@ -59,7 +59,7 @@ class StoreTransport:
         sent_at = self._clock.now()
         try:
             async with self._clock.timeout(seconds):
-                body = await self._dispatch(check_field_types(request))
+                body = await self._dispatch_request(check_field_types(request))
         except Refusal as refusal:
             return Response(_refusal_body(refusal), sent_at, endpoint, refusal.code.value)
         except Problem as problem:
@@ -74,16 +74,16 @@ class StoreTransport:
             self._is_closed = True
             await self._store.aclose()
 
-    async def _dispatch(self, request: Request) -> msgspec.Struct | dict[str, Any]:
+    async def _dispatch_request(self, request: Request) -> msgspec.Struct | dict[str, Any]:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
             return call.answer(
                 await self._execute(call.operation(request, _raise_session_required, LIMITS))
             )
         match request:
-            case bodies.ReadBody():
+            case bodies.ReadLocksBody():
                 return await self._read(request)
-            case bodies.ClosedReadBody():
-                return await self._read_closed(request)
+            case bodies.ListClosedKeysBody():
+                return await self._list_closed_keys(request)
             case StatusBody():
                 return single_node_status(self._store.name, await self._store.time_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
@@ -99,7 +99,7 @@ class StoreTransport:
             case table.CloseSession(session):
                 return table.Closed(tuple(await store.close(session)))
             case table.Acquire():
-                granted = await store.acquire(self._build_acquire(operation))
+                granted = await store.acquire(self._build_store_acquire_request(operation))
                 return table.Granted(
                     granted.token,
                     granted.token,
@@ -118,24 +118,24 @@ class StoreTransport:
             case table.Cancel(session, int(request_id)):
                 return table.Cancelled(await store.cancel(session, request_id))
             case table.Cancel():
-                raise _invalid_request_id()
+                raise _invalid_request_id_error()
             case table.Complete():
-                return await self._complete(operation)
+                return await self._complete_hold_with_result(operation)
             case Resolve():
                 return await self._resolve(operation)
             case table.Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _complete(self, operation: table.Complete) -> Completed:
-        store = self._require_record_store(STILL_HELD_MESSAGE)
+    async def _complete_hold_with_result(self, operation: table.Complete) -> Completed:
+        store = self._require_result_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
         done = DoneResult(operation.result, operation.retain_ms)
         remaining_ms = await store.complete(operation.session, operation.token, done, keys)
         return Completed(operation.token, remaining_ms)
 
     async def _resolve(self, operation: Resolve) -> Resolved:
-        store = self._require_record_store("there is nothing to resolve")
+        store = self._require_result_store("there is nothing to resolve")
         done = None
         if isinstance(operation, ResolveDone):
             done = DoneResult(operation.result, operation.retain_ms)
@@ -150,10 +150,10 @@ class StoreTransport:
             )
         return Resolved(is_resolved)
 
-    def _build_acquire(self, operation: table.Acquire) -> StoreAcquire:
+    def _build_store_acquire_request(self, operation: table.Acquire) -> StoreAcquireRequest:
         terms = operation.terms
         if terms.attempt is not None:
-            self._require_record_store("it cannot run `once`, and no attempt was started")
+            self._require_result_store("it cannot run `once`, and no attempt was started")
         if (
             terms is not table.DEFAULT_TERMS
             and msgspec.structs.replace(terms, attempt=None) != table.DEFAULT_TERMS
@@ -162,8 +162,8 @@ class StoreTransport:
                 "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
             )
         if not isinstance(operation.request_id, int):
-            raise _invalid_request_id()
-        return StoreAcquire(
+            raise _invalid_request_id_error()
+        return StoreAcquireRequest(
             session=operation.session,
             request_id=operation.request_id,
             keys=operation.keys,
@@ -174,9 +174,9 @@ class StoreTransport:
             attempt=terms.attempt,
         )
 
-    async def _read(self, body: bodies.ReadBody) -> dict[str, Any]:
-        read = operations.read(body, wire.LIST_LIMIT_MAX)
-        if isinstance(read, operations.ReadOne):
+    async def _read(self, body: bodies.ReadLocksBody) -> dict[str, Any]:
+        read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
+        if isinstance(read, operations.SingleLockQuery):
             return _lock_body(await self._store.read(read.key))
         found = await self._store.locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
@@ -185,17 +185,17 @@ class StoreTransport:
             "next": page[-1].key if len(found) > read.limit else None,
         }
 
-    async def _read_closed(self, body: bodies.ClosedReadBody) -> dict[str, Any]:
-        store = self._require_record_store("it has no closed keys to list")
-        read = operations.read_closed(body, wire.LIST_LIMIT_MAX)
+    async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> dict[str, Any]:
+        store = self._require_result_store("it has no closed keys to list")
+        read = operations.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
         found = await store.closures(read.prefix, read.by, read.after, read.limit + 1)
         page = found[: read.limit]
         return {
-            "closed": [closure_view(each) for each in page],
+            "closed": [build_closed_key_view(each) for each in page],
             "next": page[-1].key if len(found) > read.limit else None,
         }
 
-    def _require_record_store(self, consequence: str) -> RecordStore:
+    def _require_result_store(self, consequence: str) -> OnceResultStore:
         if self._records is None:
             raise Unsuitable(
                 f"{self._store.name} keeps no results: {consequence}. {RECORD_STORES_HINT}."
@@ -245,8 +245,8 @@ def _lock_body(lock: LockView) -> dict[str, Any]:
         "holders": [] if lock.holder is None else [_holder_body(lock.holder)],
         "waiters": waiters,
         "queue_length": lock.queue_length,
-        "closed": None if lock.closed is None else closure_view(lock.closed),
-        "previous": previous_view(_convert_previous_hold(lock.previous)),
+        "closed": None if lock.closed is None else build_closed_key_view(lock.closed),
+        "previous": build_previous_hold_view(_convert_previous_hold(lock.previous)),
     }
 
 
@@ -261,7 +261,7 @@ def _raise_session_required() -> NoReturn:
     raise bad_request("session", "is required")
 
 
-def _invalid_request_id() -> Problem:
+def _invalid_request_id_error() -> Problem:
     return bad_request("request_id", "is required and must be an integer")
 
 

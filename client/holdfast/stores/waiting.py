@@ -13,7 +13,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast.stores.base import Granted, StoreAcquire, superseded
+from holdfast.stores.base import Granted, StoreAcquireRequest, superseded_by_retry_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -36,7 +36,7 @@ EXPIRY_MARGIN_SECONDS: Final = 0.002
 
 
 @dataclass(frozen=True, slots=True)
-class Queued:
+class QueuedAcquireState:
     """The state of an acquire that is waiting in a store's queue.
 
     `number` identifies the waiter in notifications. `blocked_ms` is the time until the first blocker expires, which triggers no
@@ -69,8 +69,8 @@ class WaiterWakeups:
 
 
 async def wait_for_grant(
-    request: StoreAcquire,
-    poll: Callable[[bool], Awaitable[Granted | Queued]],
+    request: StoreAcquireRequest,
+    poll: Callable[[bool], Awaitable[Granted | QueuedAcquireState]],
     *,
     wakes: WaiterWakeups,
     ready: Callable[[], Awaitable[bool]],
@@ -108,7 +108,7 @@ async def wait_for_grant(
             event.clear()
             pause = min(pause * 2, POLL_MAX_SECONDS)
             if wakes.by_request.get(name) is not event:
-                raise superseded()
+                raise superseded_by_retry_error()
             outcome = await poll(False)
             if isinstance(outcome, Granted):
                 return outcome

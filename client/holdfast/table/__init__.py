@@ -13,12 +13,12 @@ from holdfast.table.codec import (
     encode_operation,
     peek_format_level,
 )
-from holdfast.table.event_log import Block, EventLog, NoLongerKept, Record
+from holdfast.table.event_log import EventLog, EventRecord, NoLongerKept, SealedEventBlock
 from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
 from holdfast.table.invariants import InvariantViolation, check_invariants
 from holdfast.table.levels import FormatLevelRange
 from holdfast.table.limits import Limits, Quota
-from holdfast.table.machine import Counts, Machine
+from holdfast.table.machine import LockTableStatistics, Machine
 from holdfast.table.operations import (
     DEFAULT_TERMS,
     Acquire,
@@ -84,7 +84,6 @@ __all__ = [
     "Acquire",
     "Attempt",
     "Barrier",
-    "Block",
     "Blocker",
     "Cancel",
     "Cancelled",
@@ -97,13 +96,13 @@ __all__ = [
     "Complete",
     "CompleteKeys",
     "Completed",
-    "Counts",
     "DeadlockEdge",
     "Detached",
     "Durations",
     "Ended",
     "Entry",
     "EventLog",
+    "EventRecord",
     "Explanation",
     "ForceRelease",
     "ForceReleaseWithin",
@@ -113,6 +112,7 @@ __all__ = [
     "Holder",
     "InvariantViolation",
     "Limits",
+    "LockTableStatistics",
     "LockView",
     "Machine",
     "Malformed",
@@ -125,7 +125,6 @@ __all__ = [
     "Previous",
     "Queued",
     "Quota",
-    "Record",
     "Refused",
     "Release",
     "ReleaseWithOutcome",
@@ -136,6 +135,7 @@ __all__ = [
     "Resolve",
     "ResolveDone",
     "Resolved",
+    "SealedEventBlock",
     "SessionOpened",
     "SetLease",
     "SnapshotUnreadable",

@@ -7,15 +7,15 @@ have had no effect. While held, it also reserves the bytes of the largest result
 from __future__ import annotations
 
 from holdfast import wire
-from holdfast.table.closed_views import closed_view
+from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.operations import Attempt, Terms
 from holdfast.table.outcomes import Refused
 from holdfast.table.records import Closure, Hold
-from holdfast.table.refusals import closed, limit_reached, payload_mismatch
+from holdfast.table.refusals import closed_key_refusal, limit_reached, payload_mismatch
 from holdfast.table.state import State
 
 
-def may_recover(closure: Closure, terms: Terms) -> bool:
+def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
     """Return whether a request may take over the key that an earlier attempt left in doubt."""
     attempt = terms.attempt
     return (
@@ -26,17 +26,17 @@ def may_recover(closure: Closure, terms: Terms) -> bool:
     )
 
 
-def check_closure(state: State, closure: Closure, terms: Terms) -> Refused | None:
+def check_closed_key_refusal(state: State, closure: Closure, terms: Terms) -> Refused | None:
     """Return the refusal of a request for a closed key, or None if the request may wait for the key."""
-    if closure.by == "delay" or may_recover(closure, terms):
+    if closure.by == "delay" or may_take_over_in_doubt_key(closure, terms):
         return None
     attempt = terms.attempt
     if attempt and attempt.key == closure.key and closure.digest not in (None, attempt.digest):
         return payload_mismatch()
-    return closed(closed_view(state, closure))
+    return closed_key_refusal(build_closed_key_view(state, closure))
 
 
-def check_running_digest(state: State, attempt: Attempt) -> Refused | None:
+def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | None:
     """Refuse an attempt whose key is held by an attempt with a different digest."""
     hold = state.occupants.get(attempt.key)
     running = hold.terms.attempt if type(hold) is Hold else None
@@ -45,7 +45,7 @@ def check_running_digest(state: State, attempt: Attempt) -> Refused | None:
     return None
 
 
-def check_reservation(state: State, attempt: Attempt) -> Refused | None:
+def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
     """Refuse a grantable attempt whose result might not fit. A key in doubt already has its record."""
     return check_result_capacity(
         state, int(attempt.key not in state.closures), wire.RESULT_BYTES_MAX

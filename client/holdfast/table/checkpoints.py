@@ -14,11 +14,11 @@ from holdfast.table.state import State
 def store_checkpoint(state: State, keys: tuple[str, ...], note: StoredCheckpoint) -> Refused | None:
     """Store `note` for each key, evicting others as needed. A refusal changes nothing."""
     limits, stored = state.limits, state.checkpoints
-    size = _size_of(note)
+    size = _checkpoint_size_bytes(note)
     dropped = [key for key in keys if key in stored]
     excess_count = len(stored) - len(dropped) + len(keys) - limits.checkpoints_max
     excess_bytes = state.tally.checkpoint_bytes + len(keys) * size - limits.checkpoint_bytes_max
-    excess_bytes -= sum(_size_of(stored[key]) for key in dropped)
+    excess_bytes -= sum(_checkpoint_size_bytes(stored[key]) for key in dropped)
     for key in state.evictable:
         if excess_count <= 0 and excess_bytes <= 0:
             break
@@ -26,7 +26,7 @@ def store_checkpoint(state: State, keys: tuple[str, ...], note: StoredCheckpoint
         if key not in keys:
             dropped.append(key)
             excess_count -= 1
-            excess_bytes -= _size_of(stored[key])
+            excess_bytes -= _checkpoint_size_bytes(stored[key])
     if excess_count > 0:
         return limit_reached("checkpoints_max", limits.checkpoints_max, "keys with a checkpoint")
     if excess_bytes > 0:
@@ -45,11 +45,11 @@ def drop_checkpoint(state: State, key: str) -> None:
     """Delete the checkpoint of `key`, if it has one."""
     note = state.checkpoints.pop(key, None)
     if note is not None:
-        state.tally.checkpoint_bytes -= _size_of(note)
+        state.tally.checkpoint_bytes -= _checkpoint_size_bytes(note)
         state.evictable.pop(key, None)
 
 
-def keep_checkpoint(state: State, key: str, *, evictable: bool) -> None:
+def keep_checkpoint_for_next_holder(state: State, key: str, *, evictable: bool) -> None:
     """Keep the checkpoint of `key`, if it has one, for the next holder."""
     state.evictable.pop(key, None)
     if evictable and key in state.checkpoints:
@@ -57,5 +57,5 @@ def keep_checkpoint(state: State, key: str, *, evictable: bool) -> None:
         state.evictable[key] = None
 
 
-def _size_of(note: StoredCheckpoint) -> int:
+def _checkpoint_size_bytes(note: StoredCheckpoint) -> int:
     return len(note.value.encode())

@@ -7,7 +7,7 @@ from holdfast.table.records import Closure
 from holdfast.table.state import State
 
 
-def closed_view(state: State, closure: Closure) -> ClosedView:
+def build_closed_key_view(state: State, closure: Closure) -> ClosedView:
     """Return a read-only view of a closed key, with the time left until it reopens."""
     remaining_ms = None
     if closure.deadline_ms is not None:
@@ -17,7 +17,7 @@ def closed_view(state: State, closure: Closure) -> ClosedView:
     )
 
 
-def view_of_unclean_key(state: State, key: str) -> ClosedView:
+def in_doubt_view_of_unclean_key(state: State, key: str) -> ClosedView:
     """Return the in-doubt view with which a `require_clean` request is refused.
 
     The key is not actually closed. The caller has checked that its last hold ended uncleanly.

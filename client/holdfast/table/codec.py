@@ -47,7 +47,7 @@ EncodedWithOrigin = tuple[str, int, int, EncodedOperation]
 T = TypeVar("T")
 
 
-class _Entry(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=True):
+class _LogEntrySchema(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=True):
     level: Annotated[int, msgspec.Meta(ge=LOWEST_LEVEL, le=HIGHEST_LEVEL)]
     term: Integer
     elapsed_ms: Integer
@@ -56,7 +56,7 @@ class _Entry(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_valid_entry: Final = msgspec.msgpack.Decoder(_Entry[Operation]).decode
+_decode_valid_entry: Final = msgspec.msgpack.Decoder(_LogEntrySchema[Operation]).decode
 _decode_operation: Final[Callable[[EncodedOperation | bytes], Operation]] = msgspec.msgpack.Decoder(
     Operation
 ).decode
@@ -78,7 +78,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
     if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
         fields = (_ACQUIRE_TAG, *values[:-1])
         if (terms := operation.terms) is not DEFAULT_TERMS and terms != DEFAULT_TERMS:
-            fields += (terms if astuple(terms)[-1] else encode_terms(terms),)
+            fields += (terms if astuple(terms)[-1] else encode_lock_options(terms),)
     try:
         return EncodedOperation(_encode(fields))
     except UnicodeEncodeError:
@@ -94,26 +94,26 @@ def decode_operation(encoded: EncodedOperation | bytes) -> Operation:
     try:
         return _decode_operation(encoded)
     except _DECODE_ERRORS:
-        return _decode_leniently(encoded)
+        return _decode_operation_or_malformed(encoded)
 
 
-def sanitize_operation(encoded: EncodedOperation) -> EncodedOperation:
+def replace_undecodable_operation(encoded: EncodedOperation) -> EncodedOperation:
     """Return an encoded operation that every replica can decode, replacing invalid bytes with `Malformed`."""
     try:
         _decode_operation(encoded)
     except _DECODE_ERRORS:
-        return encode_operation(_decode_leniently(encoded))
+        return encode_operation(_decode_operation_or_malformed(encoded))
     return encoded
 
 
-def _decode_leniently(encoded: EncodedOperation | bytes) -> Operation:
+def _decode_operation_or_malformed(encoded: EncodedOperation | bytes) -> Operation:
     try:
-        return _from_primitives(unpack(bytes(encoded)))
+        return _operation_from_primitives(unpack(bytes(encoded)))
     except MalformedData as error:
         return Malformed(str(error)[:REASON_CHARS_MAX])
 
 
-def _from_primitives(raw: Any) -> Operation:
+def _operation_from_primitives(raw: Any) -> Operation:
     try:
         operation: Operation = msgspec.convert(raw, Operation)
     except _DECODE_ERRORS as error:
@@ -121,7 +121,7 @@ def _from_primitives(raw: Any) -> Operation:
     return operation
 
 
-def encode_terms(terms: Terms) -> list[Any]:
+def encode_lock_options(terms: Terms) -> list[Any]:
     """Return the fields of `terms`, omitting trailing defaults that earlier format levels cannot decode."""
     primitives: list[Any] = msgspec.to_builtins(terms)
     defaults = terms.__struct_defaults__
@@ -132,7 +132,7 @@ def encode_terms(terms: Terms) -> list[Any]:
     return primitives
 
 
-def decode_terms(raw: object) -> Terms:
+def decode_lock_options(raw: object) -> Terms:
     """Convert decoded msgpack primitives to `Terms`, or raise `MalformedData`."""
     try:
         terms = DEFAULT_TERMS if raw is None else msgspec.convert(raw, Terms)
@@ -150,10 +150,12 @@ def encode_entry(entry: Entry) -> bytes:
         (node, boot, sequence, encode_operation(operation))
         for (node, boot, sequence), operation in entry.operations
     ]
-    return encode_batch(entry.level, entry.term, entry.elapsed_ms, addressed, entry.wall_ms)
+    return pack_entry_of_encoded_operations(
+        entry.level, entry.term, entry.elapsed_ms, addressed, entry.wall_ms
+    )
 
 
-def encode_batch(
+def pack_entry_of_encoded_operations(
     level: int, term: int, elapsed_ms: int, addressed: list[EncodedWithOrigin], wall_ms: int
 ) -> bytes:
     """Encode a log entry from operations that are already encoded."""
@@ -187,12 +189,12 @@ def _decode_operations_separately(data: bytes) -> Entry:
     An invalid origin discards the whole entry: its outcome could not be delivered, and the sequence would have a gap.
     """
     try:
-        pieces = msgspec.convert(unpack(data), _Entry[Any])
+        pieces = msgspec.convert(unpack(data), _LogEntrySchema[Any])
     except _DECODE_ERRORS:
         return EMPTY_ENTRY
     operations = tuple(
         [
-            (Origin(node, boot, sequence), _from_primitives(raw))
+            (Origin(node, boot, sequence), _operation_from_primitives(raw))
             for node, boot, sequence, raw in pieces.operations
         ]
     )

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from holdfast.table.records import Closure, Session, Waiter
-from holdfast.table.swept_heap import STALE_ITEMS_SLACK, SweptHeap
+from holdfast.table.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 
 SESSION: Final = 0
 WAIT: Final = 1
@@ -44,20 +44,20 @@ class DeadlineHeap:
             waiters.get,
             closures.get,
         )  # by SESSION, WAIT, CLOSURE
-        self.heap: SweptHeap[Item] = SweptHeap()
+        self.heap: LazyDeletionHeap[Item] = LazyDeletionHeap()
 
-    def add_session(self, session: Session) -> None:
+    def schedule_session_expiry(self, session: Session) -> None:
         """Schedule the expiry of a session, if its lease has started."""
         if session.deadline_ms is not None:
             session.scheduled_ms = session.deadline_ms
             self.heap.push((session.deadline_ms, SESSION, session.id))
 
-    def add_wait(self, waiter: Waiter) -> None:
+    def schedule_waiter_timeout(self, waiter: Waiter) -> None:
         """Schedule the timeout of a waiter."""
         waiter.scheduled_ms = waiter.deadline_ms
         self.heap.push((waiter.deadline_ms, WAIT, waiter.number))
 
-    def add_closure(self, closure: Closure) -> None:
+    def schedule_key_reopening(self, closure: Closure) -> None:
         """Schedule the reopening of a closed key, if it has a deadline."""
         if closure.deadline_ms is not None:
             closure.scheduled_ms = closure.deadline_ms
@@ -86,10 +86,10 @@ class DeadlineHeap:
         heap = self.heap
         if len(heap.items) <= STALE_ITEMS_SLACK and not heap.aside:  # too small to need sweeping
             return
-        if not heap.is_swept(len(self._sessions) + len(self._waiters) + len(self._closures)):
-            heap.sweep(self._filter_current, SWEEP_ITEMS_PER_ENTRY)
+        if not heap.needs_no_sweep(len(self._sessions) + len(self._waiters) + len(self._closures)):
+            heap.sweep(self._without_stale_deadlines, SWEEP_ITEMS_PER_ENTRY)
 
-    def _filter_current(self, items: list[Item]) -> list[Item]:
+    def _without_stale_deadlines(self, items: list[Item]) -> list[Item]:
         """Return the heap items that still match the scheduled time of their record."""
         found = self._lookup_by_kind
         return [

@@ -24,7 +24,7 @@ from typing import Final
 from holdfast.table.limits import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
 from holdfast.table.outcomes import DeadlockEdge
-from holdfast.table.records import Hold, Session, SharedPhase, Waiter
+from holdfast.table.records import Hold, Session, SharedHoldGroup, Waiter
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
@@ -110,7 +110,7 @@ class _DeadlockSearch:
             if key in self.held:
                 continue
             occupant = self.state.occupants.get(key)
-            if type(occupant) is SharedPhase and not self._is_blocked_by_all_readers(
+            if type(occupant) is SharedHoldGroup and not self._is_blocked_by_all_readers(
                 waiter, key, occupant
             ):
                 continue
@@ -121,7 +121,7 @@ class _DeadlockSearch:
                     return
                 yield key, hold
 
-    def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: SharedPhase) -> bool:
+    def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: SharedHoldGroup) -> bool:
         if phase.limit is not None:
             return phase.limit == 1
         return (
@@ -174,14 +174,16 @@ def blocking_holds(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
         occupant = state.occupants.get(key)
         if type(occupant) is Hold:
             yield key, occupant
-        elif type(occupant) is SharedPhase and _is_blocked_by_all_readers(
+        elif type(occupant) is SharedHoldGroup and _is_blocked_by_all_readers(
             state, waiter, key, occupant
         ):
             for hold in occupant.holds.values():
                 yield key, hold
 
 
-def _is_blocked_by_all_readers(state: State, waiter: Waiter, key: str, phase: SharedPhase) -> bool:
+def _is_blocked_by_all_readers(
+    state: State, waiter: Waiter, key: str, phase: SharedHoldGroup
+) -> bool:
     """Return whether all shared holds of `key` must end before `waiter` can be granted."""
     if phase.limit is not None:
         return phase.limit == 1

@@ -5,19 +5,19 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 
 from __future__ import annotations
 
-from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint
+from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 from holdfast.table.records import Hold
 from holdfast.table.state import State
 
 
-def completable_keys(hold: Hold) -> tuple[str, ...]:
+def keys_receiving_result(hold: Hold) -> tuple[str, ...]:
     """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
     return hold.keys if hold.terms.attempt is None else hold.keys[:1]
 
 
-def has_failed(hold: Hold, ended: Ended, outcome: ReleaseOutcome | None) -> bool:
+def has_holder_abandoned_work(hold: Hold, ended: Ended, outcome: ReleaseOutcome | None) -> bool:
     """Return whether the holder gave up unfinished work. An attempt that is released without an outcome has failed."""
     if outcome is None:
         return ended == "released" and hold.terms.attempt is not None
@@ -41,27 +41,35 @@ def record_hold_end(
     if outcome == "unused":
         by_key = {key: ending for key in keys if not history.is_unfinished(key)}
     elif is_unfinished:
-        by_key = {key: _build_unfinished_record(state, hold, key, ending, outcome) for key in keys}
+        by_key = {
+            key: _build_unfinished_hold_record(state, hold, key, ending, outcome) for key in keys
+        }
     elif completed and len(completed) < len(keys):
         released = Previous(hold.token, "released")
         by_key = {key: ending if key in completed else released for key in keys}
     history.record_hold_end(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
     if state.checkpoints and hold.terms.mode == "exclusive" and outcome != "unused":
-        for key in completable_keys(hold):
+        for key in keys_receiving_result(hold):
             if is_unfinished:
-                keep_checkpoint(state, key, evictable=ending.failed)
+                keep_checkpoint_for_next_holder(state, key, evictable=ending.failed)
             else:
                 drop_checkpoint(state, key)
 
 
-def _build_unfinished_record(
+def _build_unfinished_hold_record(
     state: State, hold: Hold, key: str, ending: Previous, outcome: ReleaseOutcome | None
 ) -> Previous:
     """Return the record for one key of a hold that failed, expired or was forced."""
     attempt, is_lost = hold.terms.attempt, ending.ended in UNCLEAN
-    is_unclean = (is_lost or outcome == "unclean") if attempt is None else key == attempt.key
+    has_unresolved_unclean_end = (
+        (is_lost or outcome == "unclean") if attempt is None else key == attempt.key
+    )
     # A holder that fails has not dealt with the crash before it.
-    is_unclean = is_unclean or state.history.is_unclean(key)
-    if is_unclean == is_lost:
+    has_unresolved_unclean_end = (
+        has_unresolved_unclean_end or state.history.has_unresolved_unclean_end(key)
+    )
+    if has_unresolved_unclean_end == is_lost:
         return ending
-    return Previous(ending.token, ending.ended, ending.floor, False, ending.failed, is_unclean)
+    return Previous(
+        ending.token, ending.ended, ending.floor, False, ending.failed, has_unresolved_unclean_end
+    )

@@ -27,7 +27,7 @@ GENESIS_HASH: Final = bytes(32)
 RawRecord = tuple[Any, ...]
 
 
-class Record(NamedTuple):
+class EventRecord(NamedTuple):
     """One lock event in the event log.
 
     The kinds are `granted` (a hold began), `ended` (a hold ended), `resolved` (an operator resolved a closed key) and
@@ -51,7 +51,7 @@ class Record(NamedTuple):
     reason: str | None = None
 
 
-class Block(NamedTuple):
+class SealedEventBlock(NamedTuple):
     """A sealed run of `length` event records from revision `first`, with the hash that chains it to the previous block."""
 
     first: int
@@ -82,7 +82,7 @@ class EventLog:
         self.blocks_max = blocks_max
         self.bytes_max = bytes_max
         self.before = GENESIS_HASH  # the hash that the oldest kept block follows
-        self.blocks: list[Block] = []
+        self.blocks: list[SealedEventBlock] = []
         self.size = 0
         self.open: list[RawRecord] = []
         self.open_first = 1
@@ -106,7 +106,7 @@ class EventLog:
     def append(self, record: RawRecord, keys: int) -> None:
         """Append an event, and seal the open block if it is full.
 
-        `record` has the fields of a `Record` without the revision and trailing Nones. `keys` is its number of keys.
+        `record` has the fields of a `EventRecord` without the revision and trailing Nones. `keys` is its number of keys.
         """
         records = self.open
         records.append(record)
@@ -117,7 +117,7 @@ class EventLog:
     def _seal_block(self) -> None:
         # Copy the bytes before retaining them: msgspec over-allocates its buffer by up to 50 %.
         packed = bytes(memoryview(pack(self.open)))
-        block = Block(
+        block = SealedEventBlock(
             self.open_first,
             len(self.open),
             packed,
@@ -149,14 +149,14 @@ class EventLog:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def read(self, after: int, limit: int) -> list[Record]:
+    def read(self, after: int, limit: int) -> list[EventRecord]:
         """Return up to `limit` events after revision `after`, or raise `NoLongerKept` if some were dropped."""
         if after + 1 < self.first_revision:
             raise NoLongerKept(
                 f"events were dropped; the oldest retained revision is {self.first_revision}"
             )
-        found: list[Record] = []
-        for block in self.blocks[self.find_block(after + 1) :]:
+        found: list[EventRecord] = []
+        for block in self.blocks[self.block_index_of_revision(after + 1) :]:
             found += decode_block(block)[max(0, after + 1 - block.first) :]
             if len(found) >= limit:
                 return found[:limit]
@@ -166,15 +166,17 @@ class EventLog:
         )
         return found + [_build_record(revision, raw) for revision, raw in open_records]
 
-    def events_of_key(self, key: str, after: int) -> list[Record]:
+    def events_of_key(self, key: str, after: int) -> list[EventRecord]:
         """Return all retained events of `key` after revision `after`."""
         return self.search_key_events(key, after, len(self.blocks))[0]
 
-    def search_key_events(self, key: str, after: int, blocks_max: int) -> tuple[list[Record], int]:
+    def search_key_events(
+        self, key: str, after: int, blocks_max: int
+    ) -> tuple[list[EventRecord], int]:
         """Return the events of `key` from at most `blocks_max` matching blocks, and the last revision searched."""
         needle = pack(key)
-        found: list[Record] = []
-        for block in self.blocks[self.find_block(after + 1) :]:
+        found: list[EventRecord] = []
+        for block in self.blocks[self.block_index_of_revision(after + 1) :]:
             if needle not in block.packed:
                 continue
             if blocks_max == 0:
@@ -188,7 +190,7 @@ class EventLog:
                 found.append(_build_record(revision, raw))
         return found, max(after, self.last_revision)
 
-    def find_block(self, revision: int) -> int:
+    def block_index_of_revision(self, revision: int) -> int:
         """Return the index of the block that contains `revision`, or the number of sealed blocks if it is in the open block."""
         if revision >= self.open_first:
             return len(self.blocks)
@@ -200,7 +202,7 @@ def compute_block_hash(before: bytes, first: int, packed: bytes) -> bytes:
     return hashlib.blake2b(before + first.to_bytes(8, "big") + packed, digest_size=32).digest()
 
 
-def decode_block(block: Block) -> list[Record]:
+def decode_block(block: SealedEventBlock) -> list[EventRecord]:
     """Decode the event records of a sealed block."""
     return [
         _build_record(revision, raw)
@@ -208,6 +210,6 @@ def decode_block(block: Block) -> list[Record]:
     ]
 
 
-def _build_record(revision: int, raw: Any) -> Record:
+def _build_record(revision: int, raw: Any) -> EventRecord:
     kind, cluster_ms, wall_ms, token, keys, *rest = raw
-    return Record(revision, kind, cluster_ms, wall_ms, token, tuple(keys), *rest)
+    return EventRecord(revision, kind, cluster_ms, wall_ms, token, tuple(keys), *rest)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from holdfast.table.limits import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
-from holdfast.table.swept_heap import STALE_ITEMS_SLACK, SweptHeap
+from holdfast.table.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 
 SWEEP_ITEMS_PER_KEY: Final = 4
 """Stale heap items examined for each key whose hold ends."""
@@ -26,7 +26,7 @@ EVICTION_HEAP_THRESHOLD: Final = 2_000
 """The number of keys above which the eviction heap is built, which takes about a millisecond."""
 
 
-class History:
+class HoldAndSessionEndHistory:
     """Bounded records of how recent holds and sessions ended."""
 
     __slots__ = (
@@ -49,7 +49,7 @@ class History:
         self.endings_max = limits.endings_max
         self.ended_sessions_max = limits.ended_sessions_max
         self.previous: dict[str, Previous] = {}
-        self.previous_heap: SweptHeap[tuple[int, str]] | None = None  # built on demand
+        self.previous_heap: LazyDeletionHeap[tuple[int, str]] | None = None  # built on demand
         self.unranked_max = min(EVICTION_HEAP_THRESHOLD, self.previous_max)
         self.horizon = 0
         self.endings: dict[int, tuple[str, Ended]] = {}
@@ -87,17 +87,17 @@ class History:
                 return
             heap = self._build_eviction_heap()
         while len(previous) > self.previous_max:
-            self._drop_oldest(heap)
+            self._evict_oldest_key_record(heap)
         if heap.aside or len(heap.items) > 2 * len(previous) + STALE_ITEMS_SLACK:
-            heap.sweep(self._filter_current, SWEEP_ITEMS_PER_KEY * len(keys))
+            heap.sweep(self._without_stale_heap_items, SWEEP_ITEMS_PER_KEY * len(keys))
 
-    def _build_eviction_heap(self) -> SweptHeap[tuple[int, str]]:
+    def _build_eviction_heap(self) -> LazyDeletionHeap[tuple[int, str]]:
         """Build the eviction heap, which orders keys by the token of their last hold."""
-        heap = self.previous_heap = SweptHeap()
+        heap = self.previous_heap = LazyDeletionHeap()
         heap.items = sorted([(each.token, key) for key, each in self.previous.items()])
         return heap
 
-    def is_unclean(self, key: str) -> bool:
+    def has_unresolved_unclean_end(self, key: str) -> bool:
         """Return whether the last recorded hold of `key` ended uncleanly and is still unresolved."""
         previous = self.previous.get(key)
         if previous is None or previous.resolved:
@@ -112,7 +112,7 @@ class History:
     def resolve(self, key: str, token: int) -> bool:
         """Mark the unclean end of a hold as resolved. Return False if it is not the last hold of `key` or ended cleanly."""
         previous = self.previous.get(key)
-        if previous is None or previous.token != token or not self.is_unclean(key):
+        if previous is None or previous.token != token or not self.has_unresolved_unclean_end(key):
             return False
         self.previous[key] = replace(previous, resolved=True)
         return True
@@ -124,7 +124,7 @@ class History:
         while len(self.ended_sessions) > self.ended_sessions_max:
             del self.ended_sessions[self.ended_order.popleft()]
 
-    def restore_previous(self, key: str, previous: Previous) -> None:
+    def restore_last_hold_record(self, key: str, previous: Previous) -> None:
         """Reinsert the record of a key's last hold, as when loading a snapshot."""
         self.previous[key] = previous
         if self.previous_heap is not None:
@@ -137,18 +137,18 @@ class History:
         kept = [each for each in self.previous.items() if self.is_unfinished(each[0])]
         self.previous, self.previous_heap, self.horizon = {}, None, horizon
         for key, previous in kept:
-            self.restore_previous(key, previous)
+            self.restore_last_hold_record(key, previous)
 
-    def _filter_current(self, items: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    def _without_stale_heap_items(self, items: list[tuple[int, str]]) -> list[tuple[int, str]]:
         """Return the heap items whose token is still the last hold of their key."""
         found = self.previous.get
         return [each for each in items if (last := found(each[1])) and last.token == each[0]]
 
-    def _drop_oldest(self, heap: SweptHeap[tuple[int, str]]) -> None:
+    def _evict_oldest_key_record(self, heap: LazyDeletionHeap[tuple[int, str]]) -> None:
         """Drop the key whose last hold has the smallest token; outdated items of the heap are skipped."""
         while True:
             item = heap.pop()
-            if self._filter_current([item]):
+            if self._without_stale_heap_items([item]):
                 del self.previous[item[1]]
                 self.horizon = max(self.horizon, item[0])
                 return

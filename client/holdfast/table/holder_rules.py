@@ -7,33 +7,38 @@ from __future__ import annotations
 
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import store_checkpoint
-from holdfast.table.endings import completable_keys
+from holdfast.table.endings import keys_receiving_result
 from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, Origin
 from holdfast.table.outcomes import Checkpointed, Completed, Refused, StoredCheckpoint
 from holdfast.table.records import Closure, Hold
-from holdfast.table.refusals import conflict, not_held
+from holdfast.table.refusals import field_conflict_refusal, not_held
 from holdfast.table.rules import remove_session
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
-from holdfast.table.table import end_hold, index_closure, promote_waiters, refuse_waiters_of
-from holdfast.table.validation import check_checkpoint, check_complete
+from holdfast.table.table import (
+    end_hold,
+    grant_unblocked_waiters,
+    refuse_waiters_of_closed_key,
+    register_closed_key,
+)
+from holdfast.table.validation import check_checkpoint, check_result_and_retention
 
 
 def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList) -> Steps | None:
     """End a hold and mark its keys as done, so that later requests receive the stored result."""
-    hold = _find_hold(state, operation.session, operation.token)
-    refusal = check_complete(operation)
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
+    refusal = check_result_and_retention(operation)
     if refusal is None and hold is None:
-        out.append((origin, _replay_complete(state, operation)))
+        out.append((origin, _answer_retried_complete(state, operation)))
         return None
     if refusal is not None or hold is None:
         out.append((origin, refusal or not_held(None)))
         return None
-    attempt, keys = hold.terms.attempt, completable_keys(hold)
-    refusal = _check_exclusive(hold)
+    attempt, keys = hold.terms.attempt, keys_receiving_result(hold)
+    refusal = _check_hold_is_exclusive(hold)
     if refusal is None and type(operation) is CompleteKeys:
         if not operation.keys or not set(operation.keys).issubset(keys):
-            refusal = conflict(
+            refusal = field_conflict_refusal(
                 "keys", "keys must belong to this hold; an attempt can complete only its first key"
             )
         keys = tuple([key for key in keys if key in operation.keys])
@@ -52,18 +57,20 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     result, digest = operation.result, None if attempt is None else attempt.digest
     for key in keys:
-        index_closure(
+        register_closed_key(
             state, Closure(key, "done", hold.token, "completed", deadline_ms, result, digest)
         )
-    return run_first_steps(_notify_waiters(state, hold, out)) if state.queues else None
+    return (
+        run_first_steps(_send_result_and_grant_waiters(state, hold, out)) if state.queues else None
+    )
 
 
-def _notify_waiters(state: State, hold: Hold, out: OutcomeList) -> Steps:
+def _send_result_and_grant_waiters(state: State, hold: Hold, out: OutcomeList) -> Steps:
     """Give the result to the waiters of the completed keys, and promote those of the released keys."""
     changed = dict.fromkeys(hold.keys)
     for closure in state.done[hold.token]:
-        yield from refuse_waiters_of(state, closure, changed, out)
-    yield from promote_waiters(state, changed, out) or ()
+        yield from refuse_waiters_of_closed_key(state, closure, changed, out)
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: OutcomeList) -> None:
@@ -71,16 +78,18 @@ def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: Outcome
 
     Every later grant of the keys includes the checkpoint, until a hold ends cleanly.
     """
-    hold = _find_hold(state, operation.session, operation.token)
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
     refusal = check_checkpoint(operation)
     if refusal is None:
-        refusal = _refuse_ended_hold(state, operation) if hold is None else _check_exclusive(hold)
+        refusal = (
+            _refuse_ended_hold(state, operation) if hold is None else _check_hold_is_exclusive(hold)
+        )
     if refusal is None and hold is not None and _is_stale_checkpoint(state, hold, operation.number):
         out.append((origin, Checkpointed(hold.token)))
         return
     if refusal is None and hold is not None:
         note = StoredCheckpoint(hold.token, operation.value, operation.number or 0)
-        refusal = store_checkpoint(state, completable_keys(hold), note)
+        refusal = store_checkpoint(state, keys_receiving_result(hold), note)
     out.append((origin, refusal or Checkpointed(operation.token)))
 
 
@@ -96,7 +105,7 @@ def _is_stale_checkpoint(state: State, hold: Hold, number: int | None) -> bool:
     )
 
 
-def _find_hold(state: State, session: str, token: int) -> Hold | None:
+def _find_hold_owned_by_session(state: State, session: str, token: int) -> Hold | None:
     hold = state.holds.get(token)
     return hold if hold is not None and hold.session == session else None
 
@@ -106,8 +115,8 @@ def _refuse_ended_hold(state: State, operation: Complete | Checkpoint) -> Refuse
     return not_held(ended if session == operation.session else None)
 
 
-def _replay_complete(state: State, operation: Complete) -> Completed | Refused:
-    """Return the original response to a retried `complete`, or a refusal if the request is not a retry."""
+def _answer_retried_complete(state: State, operation: Complete) -> Completed | Refused:
+    """Confirm a retried `complete` with the remaining retention, or refuse a different result or caller."""
     session, ended = state.history.endings.get(operation.token, (None, None))
     if session != operation.session or ended != "completed":
         return _refuse_ended_hold(state, operation)
@@ -116,13 +125,15 @@ def _replay_complete(state: State, operation: Complete) -> Completed | Refused:
         return Completed(operation.token, 0)
     closure = closures[0]  # one result and one deadline for all the keys that are left
     if closure.result != operation.result:
-        return conflict("result", "the work was already completed with a different result")
+        return field_conflict_refusal(
+            "result", "the work was already completed with a different result"
+        )
     return Completed(operation.token, (closure.deadline_ms or 0) - state.cluster_time_ms)
 
 
-def _check_exclusive(hold: Hold) -> Refused | None:
+def _check_hold_is_exclusive(hold: Hold) -> Refused | None:
     if hold.terms.mode == "exclusive":
         return None
-    return conflict(
+    return field_conflict_refusal(
         "token", "checkpoint and complete require an exclusive hold, but this hold is shared"
     )

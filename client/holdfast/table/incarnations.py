@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits import INCARNATION_BITS
-from holdfast.table.records import SharedPhase
+from holdfast.table.records import SharedHoldGroup
 from holdfast.table.rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import run_all_steps
@@ -46,14 +46,14 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     state.last_token = first
     state.last_term = None
     state.origins.last.clear()
-    state.wall_ms = _last_wall_ms(state)
+    state.wall_ms = _newest_event_wall_ms(state)
     state.event_log.reset_to_revision(first + 1)
     out: OutcomeList = []
     withdraw_all_waiters(state, out)
     state.history.forget_clean_ends(first)
     if keep_holds:
         _restart_leases(state)
-        _raise_fences(state, first)
+        _raise_shared_hold_fences(state, first)
     else:
         for session in list(state.sessions.values()):
             state.totals.expired_sessions += 1
@@ -61,7 +61,7 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     state.deadlines.sweep()
 
 
-def _last_wall_ms(state: State) -> int:
+def _newest_event_wall_ms(state: State) -> int:
     """Return the wall time of the newest event, so that a restore can date its events without reading a clock."""
     event_log = state.event_log
     last = (
@@ -77,12 +77,12 @@ def _restart_leases(state: State) -> None:
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
 
 
-def _raise_fences(state: State, fence: int) -> None:
+def _raise_shared_hold_fences(state: State, fence: int) -> None:
     """Raise the fencing token of all shared holds that survive a restore.
 
     Time 0: the backup contains a reader with fence 3. Time 1: the reader releases, and a writer shows token 9 to the resource.
     Time 2: the restore keeps the reader. Time 3: a new reader joins it; with fence 3, the resource would reject that reader.
     """
     for occupant in state.occupants.values():
-        if isinstance(occupant, SharedPhase):
+        if isinstance(occupant, SharedHoldGroup):
             occupant.fence = fence

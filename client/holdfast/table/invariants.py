@@ -12,9 +12,9 @@ from holdfast.table import attempts, quotas
 from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.records import Closure, Hold, Session, SharedPhase
+from holdfast.table.records import Closure, Hold, Session, SharedHoldGroup
 from holdfast.table.state import State, UsageCounts
-from holdfast.table.table import is_joinable
+from holdfast.table.table import can_share_or_recover_key
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
@@ -29,7 +29,7 @@ def check_invariants(machine: Machine) -> None:
     state = machine.state
     _check_holds(state)
     _check_key_occupants(state)
-    _check_closures(state)
+    _check_closed_keys(state)
     _check_waiters(state)
     _check_no_grantable_waiter(state)
     for session in state.sessions.values():
@@ -41,7 +41,7 @@ def check_invariants(machine: Machine) -> None:
     _check_limits(state)
 
 
-def _require(condition: bool, message: str) -> None:
+def _assert_invariant(condition: bool, message: str) -> None:
     if not condition:
         raise InvariantViolation(message)
 
@@ -49,99 +49,121 @@ def _require(condition: bool, message: str) -> None:
 def _check_holds(state: State) -> None:
     last = 0
     for token, hold in state.holds.items():
-        _require(token == hold.token and hold.ended is None, f"hold {token} is ended or misindexed")
-        _require(token > last, f"hold {token} is out of token order")
-        _require(hold.session in state.sessions, f"hold {token} has no open session")
+        _assert_invariant(
+            token == hold.token and hold.ended is None, f"hold {token} is ended or misindexed"
+        )
+        _assert_invariant(token > last, f"hold {token} is out of token order")
+        _assert_invariant(hold.session in state.sessions, f"hold {token} has no open session")
         session = state.sessions[hold.session]
-        _require(session.holds.get(token) is hold, f"hold {token} is missing from its session")
+        _assert_invariant(
+            session.holds.get(token) is hold, f"hold {token} is missing from its session"
+        )
         for key in hold.keys:
             occupant = state.occupants.get(key)
             if hold.terms.mode == "exclusive":
-                _require(occupant is hold, f"exclusive hold {token} does not own all its keys (G1)")
+                _assert_invariant(
+                    occupant is hold, f"exclusive hold {token} does not own all its keys (G1)"
+                )
             else:
-                shares = isinstance(occupant, SharedPhase) and occupant.holds.get(token) is hold
-                _require(shares, f"shared hold {token} is missing from one of its keys")
+                shares = isinstance(occupant, SharedHoldGroup) and occupant.holds.get(token) is hold
+                _assert_invariant(shares, f"shared hold {token} is missing from one of its keys")
         last = token
-    _require(last <= state.last_token, "a hold has a token not yet issued (G2)")
+    _assert_invariant(last <= state.last_token, "a hold has a token not yet issued (G2)")
 
 
 def _check_key_occupants(state: State) -> None:
     for key, occupant in state.occupants.items():
         if isinstance(occupant, Hold):
             live = state.holds.get(occupant.token) is occupant and key in occupant.keys
-            _require(live, "a key refers to a hold that does not hold it")
-        elif isinstance(occupant, SharedPhase):
-            _check_phase(state, key, occupant)
+            _assert_invariant(live, "a key refers to a hold that does not hold it")
+        elif isinstance(occupant, SharedHoldGroup):
+            _check_shared_hold_group(state, key, occupant)
         else:
-            _require(state.closures.get(key) is occupant, "a closed key is not indexed")
+            _assert_invariant(state.closures.get(key) is occupant, "a closed key is not indexed")
 
 
-def _check_phase(state: State, key: str, phase: SharedPhase) -> None:
-    _require(len(phase.holds) > 0, "a key in shared mode has no holders")
+def _check_shared_hold_group(state: State, key: str, phase: SharedHoldGroup) -> None:
+    _assert_invariant(len(phase.holds) > 0, "a key in shared mode has no holders")
     within = phase.limit is None or len(phase.holds) <= phase.limit
-    _require(within, "a semaphore has more holders than permits (G1)")
+    _assert_invariant(within, "a semaphore has more holders than permits (G1)")
     # A restore raises the fence of the phases that it keeps to the beginning of its incarnation.
     carried_over = phase.fence & INCARNATION_TOKENS_MAX == 0
     opened = phase.fence <= min(phase.holds) or carried_over
-    _require(opened, "the fence of a shared key is above its oldest hold's token")
+    _assert_invariant(opened, "the fence of a shared key is above its oldest hold's token")
     for token, hold in phase.holds.items():
         live = state.holds.get(token) is hold and key in hold.keys
-        _require(live and hold.terms.mode == "shared", "a shared key has an invalid hold")
-        _require(hold.terms.limit == phase.limit, "holders of a key disagree on its limit")
+        _assert_invariant(live and hold.terms.mode == "shared", "a shared key has an invalid hold")
+        _assert_invariant(hold.terms.limit == phase.limit, "holders of a key disagree on its limit")
 
 
-def _check_closures(state: State) -> None:
+def _check_closed_keys(state: State) -> None:
     for key, closure in state.closures.items():
-        _require(key == closure.key and state.occupants.get(key) is closure, "a closed key is open")
+        _assert_invariant(
+            key == closure.key and state.occupants.get(key) is closure, "a closed key is open"
+        )
         timeless = closure.deadline_ms is None
-        _require(timeless == (closure.by == "in_doubt"), "closed key: deadline does not match kind")
+        _assert_invariant(
+            timeless == (closure.by == "in_doubt"), "closed key: deadline does not match kind"
+        )
         if closure.deadline_ms is not None:
-            _require(closure.deadline_ms > state.cluster_time_ms, "a closed key failed to reopen")
+            _assert_invariant(
+                closure.deadline_ms > state.cluster_time_ms, "a closed key failed to reopen"
+            )
         done = closure.by == "done"
-        _require(done == (closure.ended == "completed"), "done keys and completed holds differ")
+        _assert_invariant(
+            done == (closure.ended == "completed"), "done keys and completed holds differ"
+        )
         is_pinned = closure.by != "in_doubt" or key not in state.evictable
-        _require(is_pinned, "the checkpoint of a key in doubt is evictable")
+        _assert_invariant(is_pinned, "the checkpoint of a key in doubt is evictable")
         if closure.by != "delay":
             waiters = list(state.queues[key].values()) if key in state.queues else []
-            all_recover = all(attempts.may_recover(closure, each.terms) for each in waiters)
-            _require(all_recover, "a request waits for a key that is done or in doubt")
+            all_recover = all(
+                attempts.may_take_over_in_doubt_key(closure, each.terms) for each in waiters
+            )
+            _assert_invariant(all_recover, "a request waits for a key that is done or in doubt")
     by_token: dict[int, list[Closure]] = {}
     for closure in state.closures.values():
         if closure.by == "done":
             by_token.setdefault(closure.token, []).append(closure)
     found = {token: list(closures) for token, closures in state.done.items()}
-    _require(found == by_token, "the index of results by token is wrong")
+    _assert_invariant(found == by_token, "the index of results by token is wrong")
     for note in state.checkpoints.values():
-        _require(note.token <= state.last_token, "a checkpoint has a token not yet issued")
+        _assert_invariant(note.token <= state.last_token, "a checkpoint has a token not yet issued")
     evictable = [key for key in state.checkpoints if key in state.evictable]
-    _require(evictable == list(state.evictable), "evictable checkpoints are out of order")
+    _assert_invariant(evictable == list(state.evictable), "evictable checkpoints are out of order")
 
 
 def _check_waiters(state: State) -> None:
     for number, waiter in state.waiters.items():
-        _require(number == waiter.number < state.next_waiter, f"waiter {number} is misindexed")
+        _assert_invariant(
+            number == waiter.number < state.next_waiter, f"waiter {number} is misindexed"
+        )
         session = state.sessions.get(waiter.session)
-        _require(session is not None, f"waiter {number} has no open session")
+        _assert_invariant(session is not None, f"waiter {number} has no open session")
         known = session is not None and (session.waiters or {}).get(number) is waiter
-        _require(known, f"waiter {number} is missing from its session")
+        _assert_invariant(known, f"waiter {number} is missing from its session")
         attached = state.attachments.get(waiter.attachment) is waiter
-        _require(attached, f"waiter {number} is not indexed by its origin")
+        _assert_invariant(attached, f"waiter {number} is not indexed by its origin")
         for key in waiter.keys:
             queued = key in state.queues and state.queues[key].get(number) is waiter
-            _require(queued, f"waiter {number} is missing from one of its queues")
-        _require(waiter.deadline_ms > state.cluster_time_ms, f"waiter {number} failed to time out")
-    _require(len(state.attachments) == len(state.waiters), "origins and waiters differ in number")
+            _assert_invariant(queued, f"waiter {number} is missing from one of its queues")
+        _assert_invariant(
+            waiter.deadline_ms > state.cluster_time_ms, f"waiter {number} failed to time out"
+        )
+    _assert_invariant(
+        len(state.attachments) == len(state.waiters), "origins and waiters differ in number"
+    )
     queued_total = 0
     for key, queue in state.queues.items():
-        _require(len(queue) > 0, "an empty wait queue was not deleted")
-        _require(list(queue) == sorted(queue), "a wait queue is not in log order (G5)")
+        _assert_invariant(len(queue) > 0, "an empty wait queue was not deleted")
+        _assert_invariant(list(queue) == sorted(queue), "a wait queue is not in log order (G5)")
         limits = {waiter.terms.limit for waiter in queue.values()}
         occupant = state.occupants.get(key)
-        if isinstance(occupant, Hold | SharedPhase):
-            limits.add(occupant.limit if isinstance(occupant, SharedPhase) else None)
-        _require(len(limits) == 1, "requests for a key disagree on its limit")
+        if isinstance(occupant, Hold | SharedHoldGroup):
+            limits.add(occupant.limit if isinstance(occupant, SharedHoldGroup) else None)
+        _assert_invariant(len(limits) == 1, "requests for a key disagree on its limit")
         queued_total += len(queue)
-    _require(queued_total == state.tally.keys_waited, "a queue contains a removed waiter")
+    _assert_invariant(queued_total == state.tally.keys_waited, "a queue contains a removed waiter")
 
 
 def _check_no_grantable_waiter(state: State) -> None:
@@ -153,55 +175,67 @@ def _check_no_grantable_waiter(state: State) -> None:
             next(iter(state.queues[key])) != number
             or (
                 (occupant := state.occupants.get(key)) is not None
-                and not is_joinable(occupant, waiter.terms)
+                and not can_share_or_recover_key(occupant, waiter.terms)
             )
             for key in waiter.keys
         )
-        _require(blocked, f"waiter {number} is grantable but still queued")
+        _assert_invariant(blocked, f"waiter {number} is grantable but still queued")
 
 
 def _check_session(state: State, session: Session) -> None:
     name = f"the session expiring at {session.deadline_ms}"
-    _require(state.sessions.get(session.id) is session, f"{name} is misindexed")
-    _require(session.id not in state.history.ended_sessions, f"{name} is both open and ended")
+    _assert_invariant(state.sessions.get(session.id) is session, f"{name} is misindexed")
+    _assert_invariant(
+        session.id not in state.history.ended_sessions, f"{name} is both open and ended"
+    )
     if session.deadline_ms is None:
         waits = session.implicit and len(session.waiters or {}) == 1 and not session.holds
-        _require(waits, f"{name} has no lease but is not a waiting implicit session")
+        _assert_invariant(waits, f"{name} has no lease but is not a waiting implicit session")
     else:
-        _require(session.deadline_ms > state.cluster_time_ms, f"{name} failed to expire (G4)")
+        _assert_invariant(
+            session.deadline_ms > state.cluster_time_ms, f"{name} failed to expire (G4)"
+        )
         if session.implicit:
-            _require(len(session.holds) == 1, f"{name} is implicit and must have exactly one hold")
+            _assert_invariant(
+                len(session.holds) == 1, f"{name} is implicit and must have exactly one hold"
+            )
     for token, hold in session.holds.items():
-        _require(state.holds.get(token) is hold, f"{name} has a hold that the table lacks")
+        _assert_invariant(state.holds.get(token) is hold, f"{name} has a hold that the table lacks")
     for number, waiter in (session.waiters or {}).items():
-        _require(state.waiters.get(number) is waiter, f"{name} has a waiter that the table lacks")
+        _assert_invariant(
+            state.waiters.get(number) is waiter, f"{name} has a waiter that the table lacks"
+        )
     tasks: dict[str, int] = {}
     for hold in session.holds.values():
         if hold.context is not None:
             tasks[hold.context] = tasks.get(hold.context, 0) + 1
-    _require(tasks == (session.tasks or {}), f"{name} has wrong hold counts per task")
+    _assert_invariant(tasks == (session.tasks or {}), f"{name} has wrong hold counts per task")
     if session.requests is not None:
-        _check_requests(state, session)
+        _check_request_cache(state, session)
 
 
-def _check_requests(state: State, session: Session) -> None:
+def _check_request_cache(state: State, session: Session) -> None:
     cache = session.requests
     if cache is None:
         return
     integers = sorted(name for name in cache.by_id if isinstance(name, int))
-    _require(integers == cache.integer_ids, "the index of integer request ids is wrong")
-    _require(not integers or integers[0] > cache.settled, "a settled request was not deleted")
+    _assert_invariant(integers == cache.integer_ids, "the index of integer request ids is wrong")
+    _assert_invariant(
+        not integers or integers[0] > cache.settled, "a settled request was not deleted"
+    )
     for name, request in cache.by_id.items():
         outcomes = (request.waiter, request.hold, request.refused)
         one = sum(outcome is not None for outcome in outcomes) == 1
-        _require(one, "a request does not have exactly one outcome (G6)")
+        _assert_invariant(one, "a request does not have exactly one outcome (G6)")
         if request.waiter is not None:
             number = request.waiter.number
             live = state.waiters.get(number) is request.waiter
-            _require(live and request.waiter.request_id == name, "a request has a stale waiter")
+            _assert_invariant(
+                live and request.waiter.request_id == name, "a request has a stale waiter"
+            )
         if request.hold is not None and request.hold.ended is None:
             live = state.holds.get(request.hold.token) is request.hold
-            _require(live, "a granted request refers to an unknown hold")
+            _assert_invariant(live, "a granted request refers to an unknown hold")
 
 
 def _check_deadlines(state: State) -> None:
@@ -215,66 +249,76 @@ def _check_deadlines(state: State) -> None:
     leases = sum(session.deadline_ms is not None for session in state.sessions.values())
     timed = sum(closure.deadline_ms is not None for closure in state.closures.values())
     expected = leases + len(state.waiters) + timed
-    _require(current >= expected, "a deadline is missing from the expiry heap")
+    _assert_invariant(current >= expected, "a deadline is missing from the expiry heap")
     live = len(state.sessions) + len(state.waiters) + len(state.closures)
-    _require(heap.is_swept(live) or len(heap.aside) > 0, "stale deadlines are not being swept")
+    _assert_invariant(
+        heap.needs_no_sweep(live) or len(heap.aside) > 0, "stale deadlines are not being swept"
+    )
 
 
 def _check_history(state: State) -> None:
     history = state.history
     tokens = [previous.token for previous in history.previous.values()]
-    _require(all(token <= state.last_token for token in tokens), "an ended hold has a future token")
-    _require(history.horizon <= state.last_token, "the history horizon is a future token")
+    _assert_invariant(
+        all(token <= state.last_token for token in tokens), "an ended hold has a future token"
+    )
+    _assert_invariant(history.horizon <= state.last_token, "the history horizon is a future token")
     heap = history.previous_heap
     is_ranked = len(tokens) <= history.unranked_max if heap is None else len(heap) >= len(tokens)
-    _require(is_ranked, "an ended hold is missing from the eviction heap")
-    _require(list(history.endings) == list(history.ending_order), "ended holds are out of order")
+    _assert_invariant(is_ranked, "an ended hold is missing from the eviction heap")
+    _assert_invariant(
+        list(history.endings) == list(history.ending_order), "ended holds are out of order"
+    )
     forced = {token for token, (_, how) in history.endings.items() if how == "forced"}
-    _require(set(history.forced) == forced, "the index of force-released holds is wrong")
+    _assert_invariant(set(history.forced) == forced, "the index of force-released holds is wrong")
     ended = list(history.ended_sessions) == list(history.ended_order)
-    _require(ended, "ended sessions are out of order")
-    _require(all(token not in state.holds for token in history.endings), "an ended hold is active")
+    _assert_invariant(ended, "ended sessions are out of order")
+    _assert_invariant(
+        all(token not in state.holds for token in history.endings), "an ended hold is active"
+    )
 
 
 def _check_usage_counts(state: State) -> None:
     """Check the cached usage counters against a recount of the records."""
     tally = state.tally
     waiters = state.waiters.values()
-    _require(tally.keys_waited == sum(len(each.keys) for each in waiters), "wrong waited-key count")
+    _assert_invariant(
+        tally.keys_waited == sum(len(each.keys) for each in waiters), "wrong waited-key count"
+    )
     several = sum(len(each.keys) > 1 for each in waiters)
-    _require(tally.waiters_of_several == several, "wrong count of multi-key waiters")
+    _assert_invariant(tally.waiters_of_several == several, "wrong count of multi-key waiters")
     closed = UsageCounts().closed
     for closure in state.closures.values():
         closed[closure.by] += 1
-    _require(tally.closed == closed, "wrong count of closed keys")
+    _assert_invariant(tally.closed == closed, "wrong count of closed keys")
     held = sum(hold.terms.attempt is not None for hold in state.holds.values())
-    _require(tally.attempts_held == held, "wrong count of held attempts")
+    _assert_invariant(tally.attempts_held == held, "wrong count of held attempts")
     doubts = sum(each.by != "done" and each.digest is not None for each in state.closures.values())
-    _require(tally.attempts_in_doubt == doubts, "wrong count of attempts in doubt")
+    _assert_invariant(tally.attempts_in_doubt == doubts, "wrong count of attempts in doubt")
     results = (closure.result or "" for closure in state.closures.values())
-    _require(
+    _assert_invariant(
         tally.done_bytes == sum(len(each.encode()) for each in results), "wrong size of results"
     )
     notes = sum(len(note.value.encode()) for note in state.checkpoints.values())
-    _require(tally.checkpoint_bytes == notes, "wrong total size of checkpoints")
+    _assert_invariant(tally.checkpoint_bytes == notes, "wrong total size of checkpoints")
     counted = (tally.quota_sessions, tally.quota_holds, tally.quota_waiters)
-    _require(counted == quotas.recount_usage(state), "wrong quota usage counts")
+    _assert_invariant(counted == quotas.recount_usage(state), "wrong quota usage counts")
 
 
 def _check_event_log(state: State) -> None:
     event_log = state.event_log
     before, following = event_log.before, event_log.first_revision
     for block in event_log.blocks:
-        _require(block.first == following, "event log blocks are not contiguous")
-        _require(
+        _assert_invariant(block.first == following, "event log blocks are not contiguous")
+        _assert_invariant(
             block.hash == compute_block_hash(before, block.first, block.packed),
             "wrong event block hash",
         )
         before, following = block.hash, block.first + block.length
     named = sum(len(raw[4]) for raw in event_log.open)
-    _require(event_log.open_keys == named, "wrong key count in the open event block")
-    _require(event_log.open_first == following, "revision gap before the open event block")
-    _require(
+    _assert_invariant(event_log.open_keys == named, "wrong key count in the open event block")
+    _assert_invariant(event_log.open_first == following, "revision gap before the open event block")
+    _assert_invariant(
         event_log.size == sum(len(block.packed) for block in event_log.blocks),
         "wrong total size of the event log",
     )
@@ -282,24 +326,30 @@ def _check_event_log(state: State) -> None:
 
 def _check_limits(state: State) -> None:
     limits, history = state.limits, state.history
-    _require(len(state.sessions) <= limits.sessions_max, "sessions_max")
+    _assert_invariant(len(state.sessions) <= limits.sessions_max, "sessions_max")
     keys = len(state.occupants) + state.tally.keys_waited
-    _require(keys <= limits.keys_held_max, "keys_held_max")
-    _require(len(state.waiters) <= limits.waiters_max, "waiters_max")
+    _assert_invariant(keys <= limits.keys_held_max, "keys_held_max")
+    _assert_invariant(len(state.waiters) <= limits.waiters_max, "waiters_max")
     longest = max((len(queue) for queue in state.queues.values()), default=0)
-    _require(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
-    _require(state.tally.closed["done"] <= limits.done_max, "done_max")
-    _require(state.tally.done_bytes <= limits.done_bytes_max, "done_bytes_max")
-    _require(
+    _assert_invariant(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
+    _assert_invariant(state.tally.closed["done"] <= limits.done_max, "done_max")
+    _assert_invariant(state.tally.done_bytes <= limits.done_bytes_max, "done_bytes_max")
+    _assert_invariant(
         attempts.check_result_capacity(state, 0, 0) is None, "an attempt has no room for its result"
     )
-    _require(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
-    _require(state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max")
-    _require(len(state.event_log.blocks) <= limits.trail_blocks_max, "trail_blocks_max")
-    _require(state.event_log.size <= limits.trail_bytes_max, "trail_bytes_max")
-    _require(len(history.previous) <= limits.previous_max, "previous_max")
-    _require(len(history.endings) <= limits.endings_max, "endings_max")
-    _require(len(history.ended_sessions) <= limits.ended_sessions_max, "ended_sessions_max")
+    _assert_invariant(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
+    _assert_invariant(
+        state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max"
+    )
+    _assert_invariant(len(state.event_log.blocks) <= limits.trail_blocks_max, "trail_blocks_max")
+    _assert_invariant(state.event_log.size <= limits.trail_bytes_max, "trail_bytes_max")
+    _assert_invariant(len(history.previous) <= limits.previous_max, "previous_max")
+    _assert_invariant(len(history.endings) <= limits.endings_max, "endings_max")
+    _assert_invariant(
+        len(history.ended_sessions) <= limits.ended_sessions_max, "ended_sessions_max"
+    )
     for session in state.sessions.values():
         remembered = 0 if session.requests is None else len(session.requests.by_id)
-        _require(remembered <= limits.request_ids_per_session_max, "request_ids_per_session_max")
+        _assert_invariant(
+            remembered <= limits.request_ids_per_session_max, "request_ids_per_session_max"
+        )

@@ -9,16 +9,16 @@ from __future__ import annotations
 from holdfast.table.operations import Acquire, Origin, ReplaceHold, SetLease
 from holdfast.table.outcomes import Refused, Renewed
 from holdfast.table.records import Hold, Session
-from holdfast.table.refusals import conflict, not_held
+from holdfast.table.refusals import field_conflict_refusal, not_held
 from holdfast.table.rules import remove_session
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.table import check_token_available, end_hold, grant, remaining_lease_ms
-from holdfast.table.validation import check_acquire, check_new_session
+from holdfast.table.table import check_tokens_not_exhausted, end_hold, grant, remaining_lease_ms
+from holdfast.table.validation import check_acquire, check_new_session_id
 
 
 def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeList) -> None:
     """Reset the lease of a hold to `ttl_ms` from now, which may shorten it."""
-    hold, refusal = _find_implicit_hold(state, operation.session, operation.token)
+    hold, refusal = _find_implicit_session_hold(state, operation.session, operation.token)
     if hold is not None:
         refusal = check_acquire(
             Acquire(hold.keys, operation.session, operation.ttl_ms), state.limits
@@ -30,13 +30,18 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeLis
     expected_ms = operation.deadline_ms
     if expected_ms is not None and session.deadline_ms != expected_ms:
         out.append(
-            (origin, conflict("deadline_ms", "the lease changed concurrently; read it again"))
+            (
+                origin,
+                field_conflict_refusal(
+                    "deadline_ms", "the lease changed concurrently; read it again"
+                ),
+            )
         )
         return
     session.ttl_ms = operation.ttl_ms
     session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
     if session.deadline_ms < session.scheduled_ms:
-        state.deadlines.add_session(session)
+        state.deadlines.schedule_session_expiry(session)
     out.append((origin, Renewed(remaining_lease_ms(state, session))))
 
 
@@ -45,7 +50,7 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
 
     Waiters are bypassed. Quotas are not checked, since the number of held keys stays the same.
     """
-    hold, refusal = _find_implicit_hold(state, operation.session, operation.token)
+    hold, refusal = _find_implicit_session_hold(state, operation.session, operation.token)
     if hold is not None:
         request = Acquire(
             hold.keys,
@@ -57,10 +62,12 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
         refusal = (
             check_acquire(request, state.limits)
             or _check_session_id_unused(state, operation.successor)
-            or check_token_available(state)
+            or check_tokens_not_exhausted(state)
         )
         if hold.terms.attempt is not None:
-            refusal = conflict("token", "the hold of a `once` attempt cannot be transferred")
+            refusal = field_conflict_refusal(
+                "token", "the hold of a `once` attempt cannot be transferred"
+            )
     if hold is None or refusal is not None:
         out.append((origin, refusal or not_held(None)))
         return
@@ -73,7 +80,7 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
     out.append((origin, granted))
 
 
-def _find_implicit_hold(
+def _find_implicit_session_hold(
     state: State, session: str, token: int
 ) -> tuple[Hold | None, Refused | None]:
     """Return (hold, None) for an exclusive hold with an implicit session, or else (None, refusal)."""
@@ -82,7 +89,7 @@ def _find_implicit_hold(
         ended_session, ended = state.history.endings.get(token, (None, None))
         return None, not_held(ended if ended_session == session else None)
     if not state.sessions[session].implicit or hold.terms.mode != "exclusive":
-        return None, conflict(
+        return None, field_conflict_refusal(
             "session", "the operation requires an exclusive hold with an implicit session"
         )
     return hold, None
@@ -90,5 +97,7 @@ def _find_implicit_hold(
 
 def _check_session_id_unused(state: State, session: str) -> Refused | None:
     if session in state.sessions or session in state.history.ended_sessions:
-        return conflict("successor", "the session id was already used; choose a new one")
-    return check_new_session(session)
+        return field_conflict_refusal(
+            "successor", "the session id was already used; choose a new one"
+        )
+    return check_new_session_id(session)

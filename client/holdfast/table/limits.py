@@ -125,7 +125,7 @@ Such a limit enters the digest only if it differs from its default, so adjacent 
 """
 
 
-def digest(limits: Limits) -> bytes:
+def hash_limits(limits: Limits) -> bytes:
     """Return a version-independent hash of the limits. Nodes with different hashes refuse to connect to each other."""
     defaults = dataclasses.asdict(Limits())
     values = dataclasses.asdict(limits)

@@ -41,14 +41,14 @@ from holdfast.table import (
     snapshot,
     views,
 )
-from holdfast.table.closed_views import closed_view
+from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.event_log import EventLog
 from holdfast.table.limits import ELAPSED_MS_MAX, Limits
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
-from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
+from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.steps import Steps, run_all_steps, steps_for_spent_effort
+from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.table import holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
@@ -69,13 +69,13 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.Cancel: rules.cancel,
     operations.Withdraw: rules.withdraw,
-    operations.Barrier: rules.pass_barrier,
+    operations.Barrier: rules.acknowledge_read_barrier,
     Malformed: rules.refuse_malformed,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Counts:
+class LockTableStatistics:
     """Lock table statistics: current counts, and `*_total` counters since the cluster was created."""
 
     sessions: int
@@ -129,12 +129,12 @@ class Machine:
         if entry.level > state.level:
             state.level = entry.level
         self._advance_time(entry)
-        rest, newer_boots = self._admit_and_renew(entry, out)
+        rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
         if newer_boots and state.waiters:
             yield from rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
         deadlines = state.deadlines
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
-            yield from rules.expire(state, record, out) or ()
+            yield from rules.expire_due_record(state, record, out) or ()
             yield
         for origin, operation in rest:
             if (
@@ -148,7 +148,7 @@ class Machine:
             if steps is not None:
                 yield from steps
             if state.effort:
-                yield from steps_for_spent_effort(state)
+                yield from empty_steps_for_work_done(state)
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
         deadlines.sweep()
 
@@ -165,7 +165,7 @@ class Machine:
             state.cluster_time_ms += min(ELAPSED_MS_MAX, elapsed_ms)
         state.wall_ms = entry.wall_ms
 
-    def _admit_and_renew(
+    def _deduplicate_and_renew_sessions(
         self, entry: Entry, out: OutcomeList
     ) -> tuple[Sequence[tuple[Origin, Operation]], Sequence[Origin]]:
         """Filter out duplicate and out-of-order operations, and apply session renewals.
@@ -232,26 +232,26 @@ class Machine:
     ) -> tuple[list[LockView], str | None]:
         """Return a sorted page of keys in use, and the cursor for the next page or None.
 
-        This scans all keys without pausing. A node must step through a `Scan` instead.
+        This scans all keys without pausing. A node must step through a `KeyPageScan` instead.
         """
-        scan = self._run_scan(Scan(IN_USE, (prefix,), after, limit))
+        scan = self._run_scan(KeyPageScan(IN_USE, (prefix,), after, limit))
         return [self.lock(key) for key in scan.keys], scan.following
 
     def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
-        scan = self._run_scan(Scan(closed_key_filter(by), (prefix,), after, limit))
+        scan = self._run_scan(KeyPageScan(closed_key_filter(by), (prefix,), after, limit))
         return [self.closure(key) for key in scan.keys], scan.following
 
-    def _run_scan(self, scan: Scan) -> Scan:
+    def _run_scan(self, scan: KeyPageScan) -> KeyPageScan:
         while not scan.step(self.state):
             pass
         return scan
 
     def closure(self, key: str) -> ClosedView:
         """Return the view of a closed key."""
-        return closed_view(self.state, self.state.closures[key])
+        return build_closed_key_view(self.state, self.state.closures[key])
 
     def explain(self, key: str, shown_max: int | None = None) -> Explanation:
         """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
@@ -260,7 +260,7 @@ class Machine:
         """
         return views.explain_key(self.state, key, shown_max)
 
-    def is_current(self, key: str, token: int) -> bool:
+    def is_key_held_by_token(self, key: str, token: int) -> bool:
         """Return whether `token` currently holds `key`."""
         return any(hold.token == token for hold in holds_on(self.state, key))
 
@@ -273,7 +273,7 @@ class Machine:
         """Return whether the acquire from `origin` is still queued."""
         return origin in self.state.attachments
 
-    def attachments_without_request_id(self, nodes: frozenset[str], limit: int) -> list[Origin]:
+    def unretryable_waiter_origins(self, nodes: frozenset[str], limit: int) -> list[Origin]:
         """Return the origins of up to `limit` waiters from `nodes` that have no request id and so cannot be retried."""
         found = (
             waiter.attachment
@@ -288,16 +288,16 @@ class Machine:
         totals = self.state.totals
         return totals.expired_sessions + totals.forced_holds
 
-    def has_ended(self, session: str) -> bool:
+    def has_session_ended(self, session: str) -> bool:
         """Return whether a session is recorded as ended. Unknown and evicted sessions give False."""
         return session in self.state.history.ended_sessions
 
-    def forced_tokens_of(self, session: str) -> tuple[int, ...]:
+    def unacknowledged_forced_tokens(self, session: str) -> tuple[int, ...]:
         """Return the force-released tokens of a session that its client has not yet acknowledged by releasing them."""
         record = self.state.sessions.get(session)
         return () if record is None or record.forced is None else tuple(record.forced)
 
-    def knows_request(self, session: str, request_id: int | str) -> bool:
+    def has_stored_request_id(self, session: str, request_id: int | str) -> bool:
         """Return whether a session has stored this request id, so that a retry can be admitted under overload."""
         record = self.state.sessions.get(session)
         return (
@@ -311,18 +311,18 @@ class Machine:
         record = self.state.sessions.get(session)
         return None if record is None else record.owner
 
-    def implicit_hold(self, session: str, keys: tuple[str, ...]) -> int | None:
+    def find_implicit_session_token(self, session: str, keys: tuple[str, ...]) -> int | None:
         """Return the token with which an implicit session holds exactly `keys`, or None."""
         record = self.state.sessions.get(session)
         if record is None or not record.implicit:
             return None
         return next((hold.token for hold in record.holds.values() if hold.keys == keys), None)
 
-    def counts(self) -> Counts:
+    def counts(self) -> LockTableStatistics:
         """Return the current statistics of the lock table."""
         state = self.state
         totals = state.totals
-        return Counts(
+        return LockTableStatistics(
             sessions=len(state.sessions),
             holds=len(state.holds),
             keys=len(state.occupants) - len(state.closures),

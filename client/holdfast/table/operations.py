@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from holdfast.table.values import Value
+from holdfast.table.values import ImmutableRecord
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 
 INTEGER_64_MAX: Final = 2**63 - 1
@@ -27,14 +27,16 @@ Mode = Literal["exclusive", "shared"]
 OnUnclean = Literal["grant", "delay", "refuse"]
 
 
-class _LogStruct(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class _ArrayEncodedStruct(
+    Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
+):
     """The base of structs that are encoded as msgpack arrays in the log.
 
     `gc=False` is safe because they contain only strings, integers and tuples, and cannot form reference cycles.
     """
 
 
-class Attempt(_LogStruct, frozen=True):
+class Attempt(_ArrayEncodedStruct, frozen=True):
     """The marker of a hold that makes a `once` attempt at the work of `key`, the hold's first key.
 
     An attempt that ends without a result leaves `key` in doubt.
@@ -47,7 +49,7 @@ class Attempt(_LogStruct, frozen=True):
     recover: bool = False
 
 
-class Terms(_LogStruct, frozen=True):
+class Terms(_ArrayEncodedStruct, frozen=True):
     """The options of a lock request, stored with its waiter and its hold.
 
     Attributes:
@@ -79,7 +81,7 @@ class Origin(NamedTuple):
     sequence: int
 
 
-class OpenSession(_LogStruct, tag=1, frozen=True):
+class OpenSession(_ArrayEncodedStruct, tag=1, frozen=True):
     """An operation that opens a session with a lease of `ttl_ms`."""
 
     session: str
@@ -87,19 +89,19 @@ class OpenSession(_LogStruct, tag=1, frozen=True):
     owner: str | None = None
 
 
-class RenewSession(_LogStruct, tag=2, frozen=True):
+class RenewSession(_ArrayEncodedStruct, tag=2, frozen=True):
     """An operation that restarts the lease of a session."""
 
     session: str
 
 
-class CloseSession(_LogStruct, tag=3, frozen=True):
+class CloseSession(_ArrayEncodedStruct, tag=3, frozen=True):
     """An operation that ends a session, releasing its holds and cancelling its waits."""
 
     session: str
 
 
-class Acquire(_LogStruct, tag=4, frozen=True):
+class Acquire(_ArrayEncodedStruct, tag=4, frozen=True):
     """An operation that acquires all of `keys` or none.
 
     With `ttl_ms`, it creates `session` as an implicit session whose lease starts at the grant; otherwise the session must be
@@ -118,7 +120,7 @@ class Acquire(_LogStruct, tag=4, frozen=True):
     terms: Terms = DEFAULT_TERMS
 
 
-class Release(_LogStruct, tag=5, frozen=True):
+class Release(_ArrayEncodedStruct, tag=5, frozen=True):
     """An operation that releases the hold with the given token."""
 
     session: str
@@ -136,7 +138,7 @@ class ReleaseWithOutcome(Release, tag=17, frozen=True):
     outcome: ReleaseOutcome
 
 
-class Complete(_LogStruct, tag=10, frozen=True):
+class Complete(_ArrayEncodedStruct, tag=10, frozen=True):
     """An operation that ends a hold and stores `result` as the response to requests for its keys for `retain_ms`."""
 
     session: str
@@ -151,7 +153,7 @@ class CompleteKeys(Complete, tag=18, frozen=True):
     keys: tuple[str, ...]
 
 
-class Checkpoint(_LogStruct, tag=11, frozen=True):
+class Checkpoint(_ArrayEncodedStruct, tag=11, frozen=True):
     """An operation that stores a holder's progress until a hold of its keys ends cleanly.
 
     `number` orders the checkpoints of one hold. A checkpoint whose number is not above the stored one is ignored.
@@ -163,7 +165,7 @@ class Checkpoint(_LogStruct, tag=11, frozen=True):
     number: Integer | None = None
 
 
-class ForceRelease(_LogStruct, tag=12, frozen=True):
+class ForceRelease(_ArrayEncodedStruct, tag=12, frozen=True):
     """An operator's request to end the holds of `key`. With `token`, it applies only if that token holds the key."""
 
     key: str
@@ -182,7 +184,7 @@ class ForceReleaseWithin(ForceRelease, tag=14, frozen=True):
     prefixes: tuple[str, ...]
 
 
-class Resolve(_LogStruct, tag=13, frozen=True):
+class Resolve(_ArrayEncodedStruct, tag=13, frozen=True):
     """An operator's request to reopen a key that the hold `token` left in doubt, delayed or done."""
 
     key: str
@@ -198,7 +200,7 @@ class ResolveDone(Resolve, tag=19, frozen=True):
     retain_ms: Integer
 
 
-class SetLease(_LogStruct, tag=15, frozen=True):
+class SetLease(_ArrayEncodedStruct, tag=15, frozen=True):
     """An operation that resets the lease of an implicit session to `ttl_ms` from now.
 
     With `deadline_ms`, it is a compare-and-set: it applies only if the lease still ends at that cluster time.
@@ -210,7 +212,7 @@ class SetLease(_LogStruct, tag=15, frozen=True):
     deadline_ms: Integer | None = None
 
 
-class ReplaceHold(_LogStruct, tag=16, frozen=True):
+class ReplaceHold(_ArrayEncodedStruct, tag=16, frozen=True):
     """An operation that atomically transfers a hold's keys from its implicit session to the new session `successor`."""
 
     session: str
@@ -221,14 +223,14 @@ class ReplaceHold(_LogStruct, tag=16, frozen=True):
     context: str | None = None
 
 
-class Cancel(_LogStruct, tag=6, frozen=True):
+class Cancel(_ArrayEncodedStruct, tag=6, frozen=True):
     """An operation that abandons an acquire: its waiter is removed or, if already granted, its hold is released."""
 
     session: str
     request_id: Integer | str
 
 
-class Withdraw(_LogStruct, tag=7, frozen=True):
+class Withdraw(_ArrayEncodedStruct, tag=7, frozen=True):
     """An operation that removes the waiter of a caller that has disconnected.
 
     The waiter's origin also receives `Withdrawn`, and its request id can be reused.
@@ -239,11 +241,11 @@ class Withdraw(_LogStruct, tag=7, frozen=True):
     sequence: Integer
 
 
-class Barrier(_LogStruct, tag=8, frozen=True):
+class Barrier(_ArrayEncodedStruct, tag=8, frozen=True):
     """A no-op for linearizable reads: once it is applied, so is everything that was acknowledged before it."""
 
 
-class Malformed(_LogStruct, tag=9, frozen=True):
+class Malformed(_ArrayEncodedStruct, tag=9, frozen=True):
     """The placeholder for an operation that could not be decoded. The machine refuses it."""
 
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
@@ -272,7 +274,7 @@ Operation = (
 )
 
 
-class Entry(Value, frozen=True, gc=False):
+class Entry(ImmutableRecord, frozen=True, gc=False):
     """A log entry: a batch of operations, with the leader's term and the time elapsed since the previous entry."""
 
     term: int

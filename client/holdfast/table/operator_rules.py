@@ -8,24 +8,24 @@ from __future__ import annotations
 
 from holdfast import wire
 from holdfast.table.attempts import check_result_capacity
-from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint
+from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.records import Closure, Hold, Session
-from holdfast.table.refusals import forbidden, limit_reached, not_held
+from holdfast.table.refusals import forbidden_prefix_refusal, limit_reached, not_held
 from holdfast.table.rules import close_keys_after_hold, remove_session
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
-    check_token_available,
+    check_tokens_not_exhausted,
     close_key,
     end_hold,
+    grant_unblocked_waiters,
     holds_on,
-    promote_waiters,
     reopen_key,
 )
-from holdfast.table.validation import check_complete, check_operator_request
+from holdfast.table.validation import check_operator_request, check_result_and_retention
 
 
 def force_release(
@@ -35,13 +35,13 @@ def force_release(
     refusal = check_operator_request(operation)
     holds = [] if refusal is not None else _select_holds_to_force(state, operation)
     if refusal is None and not holds:
-        out.append((origin, _replay_force_release(state, operation)))
+        out.append((origin, _answer_retried_force_release(state, operation)))
         return None
     if isinstance(operation, ForceReleaseWithin) and not _are_keys_under_prefixes(
         holds, operation.prefixes
     ):
-        refusal = refusal or forbidden()
-    refusal = refusal or check_token_available(state)
+        refusal = refusal or forbidden_prefix_refusal()
+    refusal = refusal or check_tokens_not_exhausted(state)
     if refusal is not None:
         out.append((origin, refusal))
         return None
@@ -62,7 +62,7 @@ def _force_release_steps(
         if session.implicit:
             remove_session(state, session, "forced")
         yield
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 def _are_keys_under_prefixes(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
@@ -84,7 +84,7 @@ def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     return [hold for hold in holds if hold is not named[0]] + named
 
 
-def _replay_force_release(state: State, operation: ForceRelease) -> ForceReleased | Refused:
+def _answer_retried_force_release(state: State, operation: ForceRelease) -> ForceReleased | Refused:
     """Return the original floor for a retried force-release, or `not_held` if the request is not a retry.
 
     Time 0: token 17 is forced out, floor 18, and the answer is lost. Time 1: 19 is granted (and perhaps released). Time 2: the
@@ -125,11 +125,11 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
     if closure is not None and is_closed:
         reopen_key(state, closure)
         if (closure.by, closure.ended) == ("in_doubt", "released"):
-            keep_checkpoint(state, key, evictable=True)
+            keep_checkpoint_for_next_holder(state, key, evictable=True)
     if not is_closed and not was_unclean:
         return None
-    _log_resolution(state, operation, None if closure is None else closure.ended, None)
-    return promote_waiters(state, (key,), out)
+    _append_resolved_event(state, operation, None if closure is None else closure.ended, None)
+    return grant_unblocked_waiters(state, (key,), out)
 
 
 def resolve_done(
@@ -141,11 +141,13 @@ def resolve_done(
     """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.closures.get(key)
-    refusal = check_operator_request(operation) or check_complete(operation)
-    ended = _resolvable_ending(state, key, token)
+    refusal = check_operator_request(operation) or check_result_and_retention(operation)
+    ended = _hold_end_reason_if_resolvable(state, key, token)
     is_repeat = closure is not None and closure.result == result and closure.token >= token
     if refusal is None and ended is not None and not is_repeat:
-        refusal = _check_room_for_result(state, closure, result) or check_token_available(state)
+        refusal = _check_room_for_result(state, closure, result) or check_tokens_not_exhausted(
+            state
+        )
     out.append((origin, refusal or Resolved(is_repeat or ended is not None)))
     if refusal is not None or ended is None or is_repeat:
         return None
@@ -153,7 +155,7 @@ def resolve_done(
         reopen_key(state, closure)
     state.history.resolve(key, token)
     drop_checkpoint(state, key)
-    _log_resolution(state, operation, ended, wire.CONTEXT_DONE)
+    _append_resolved_event(state, operation, ended, wire.CONTEXT_DONE)
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     digest = None if closure is None else closure.digest
     state.last_token += 1
@@ -161,7 +163,7 @@ def resolve_done(
     return run_first_steps(_close_key_as_done(state, done, out))
 
 
-def _resolvable_ending(state: State, key: str, token: int) -> Ended | None:
+def _hold_end_reason_if_resolvable(state: State, key: str, token: int) -> Ended | None:
     """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
     occupant = state.occupants.get(key)
     if occupant is not None:
@@ -187,10 +189,10 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
 def _close_key_as_done(state: State, done: Closure, out: OutcomeList) -> Steps:
     changed: dict[str, None] = {}
     yield from close_key(state, done, changed, out)
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
-def _log_resolution(
+def _append_resolved_event(
     state: State, operation: Resolve, ended: Ended | None, context: str | None
 ) -> None:
     head = ("resolved", state.cluster_time_ms, state.wall_ms, operation.token, (operation.key,))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from holdfast.table.values import Value
+from holdfast.table.values import ImmutableRecord
 
 Ended = Literal["released", "completed", "expired", "forced"]
 """How a hold ended. `released` and `completed` are clean; after `expired` or `forced` the work may be half done."""
@@ -18,7 +18,7 @@ UNCLEAN: Final[frozenset[Ended]] = frozenset({"expired", "forced"})
 ClosedBy = Literal["delay", "in_doubt", "done"]
 
 
-class Previous(Value, frozen=True, gc=False):
+class Previous(ImmutableRecord, frozen=True, gc=False):
     """The record of how the previous hold of a key ended.
 
     `floor` is the token issued by a force-release. `resolved` means that an operator has checked an unclean end. `failed` means
@@ -33,7 +33,7 @@ class Previous(Value, frozen=True, gc=False):
     unclean: bool | None = None
 
 
-class StoredCheckpoint(Value, frozen=True, gc=False):
+class StoredCheckpoint(ImmutableRecord, frozen=True, gc=False):
     """A stored checkpoint: the token that wrote it, its value, and its number (0 if none was given)."""
 
     token: int
@@ -41,7 +41,7 @@ class StoredCheckpoint(Value, frozen=True, gc=False):
     number: int = 0
 
 
-class ClosedView(Value, frozen=True, gc=False):
+class ClosedView(ImmutableRecord, frozen=True, gc=False):
     """A view of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
 
     `remaining_ms` is None if the key stays closed until resolved. `result` is set for a done key.
@@ -55,7 +55,7 @@ class ClosedView(Value, frozen=True, gc=False):
     result: str | None = None
 
 
-class DeadlockEdge(Value, frozen=True, gc=False):
+class DeadlockEdge(ImmutableRecord, frozen=True, gc=False):
     """One edge of a deadlock cycle: a task that waits for `key`.
 
     The next task in the cycle holds the key with `token` or, if `token` is None, is queued ahead.
@@ -68,7 +68,7 @@ class DeadlockEdge(Value, frozen=True, gc=False):
     token: int | None
 
 
-class Holder(Value, frozen=True, gc=False):
+class Holder(ImmutableRecord, frozen=True, gc=False):
     """A read-only view of a hold. `session` is a secret, which the HTTP layer replaces with a `session_ref`."""
 
     token: int
@@ -82,7 +82,7 @@ class Holder(Value, frozen=True, gc=False):
     """Milliseconds of cluster time since the grant."""
 
 
-class WaiterView(Value, frozen=True, gc=False):
+class WaiterView(ImmutableRecord, frozen=True, gc=False):
     """A read-only view of a queued acquire request."""
 
     session: str
@@ -95,7 +95,7 @@ class WaiterView(Value, frozen=True, gc=False):
     waited_ms: int = 0
 
 
-class LockView(Value, frozen=True, gc=False):
+class LockView(ImmutableRecord, frozen=True, gc=False):
     """A read-only view of one key: its holders, waiters, closure, checkpoint and previous hold.
 
     `more_holders` and `more_waiters` count those omitted from the lists.
@@ -111,7 +111,7 @@ class LockView(Value, frozen=True, gc=False):
     more_waiters: int = 0
 
 
-class Blocker(Value, frozen=True, gc=False):
+class Blocker(ImmutableRecord, frozen=True, gc=False):
     """A hold that blocks a waiter, and the key on which they conflict."""
 
     key: str
@@ -121,7 +121,7 @@ class Blocker(Value, frozen=True, gc=False):
     context: str | None
 
 
-class Durations(Value, frozen=True, gc=False):
+class Durations(ImmutableRecord, frozen=True, gc=False):
     """The count, lower median and maximum of a key's recent wait or hold times, in milliseconds."""
 
     count: int
@@ -129,7 +129,7 @@ class Durations(Value, frozen=True, gc=False):
     longest_ms: int
 
 
-class Explanation(Value, frozen=True, gc=False):
+class Explanation(ImmutableRecord, frozen=True, gc=False):
     """A diagnosis of one key: its state, the holds that block each waiter, and recent wait and hold times.
 
     `blockers` is parallel to `lock.waiters`. The times cover the event log from revision `since`.
@@ -142,7 +142,7 @@ class Explanation(Value, frozen=True, gc=False):
     since: int
 
 
-class SessionOpened(Value, frozen=True, gc=False):
+class SessionOpened(ImmutableRecord, frozen=True, gc=False):
     """The outcome of opening a session."""
 
     session: str
@@ -151,20 +151,20 @@ class SessionOpened(Value, frozen=True, gc=False):
     created: bool  # False if the session was already open with the same TTL
 
 
-class Renewed(Value, frozen=True, gc=False):
+class Renewed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of renewing a lease. `forced` lists force-released tokens until the client releases them."""
 
     remaining_ms: int
     forced: tuple[int, ...] = ()
 
 
-class Closed(Value, frozen=True, gc=False):
+class Closed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of closing a session, with the tokens that it released."""
 
     released: tuple[int, ...]
 
 
-class Granted(Value, frozen=True, gc=False):
+class Granted(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a successful acquire.
 
     `fence` is the token itself for an exclusive hold, the token that opened each key's shared phase for a shared hold, and None
@@ -186,68 +186,68 @@ class Granted(Value, frozen=True, gc=False):
     recovering: int | None = None
 
 
-class Queued(Value, frozen=True, gc=False):
+class Queued(ImmutableRecord, frozen=True, gc=False):
     """The interim outcome of an acquire that must wait, with its zero-based position in its longest queue."""
 
     position: int
 
 
-class Released(Value, frozen=True, gc=False):
+class Released(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a successful release."""
 
     token: int
 
 
-class Completed(Value, frozen=True, gc=False):
+class Completed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of completing a hold, with the remaining retention time of the result (0 if already dropped)."""
 
     token: int
     remaining_ms: int
 
 
-class Checkpointed(Value, frozen=True, gc=False):
+class Checkpointed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of storing a checkpoint."""
 
     token: int
 
 
-class ForceReleased(Value, frozen=True, gc=False):
+class ForceReleased(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a force-release. `floor` is a fencing token above all ended holds and below all future grants."""
 
     tokens: tuple[int, ...]
     floor: int
 
 
-class Resolved(Value, frozen=True, gc=False):
+class Resolved(ImmutableRecord, frozen=True, gc=False):
     """The outcome of resolving a key. `resolved` is False if the given token had not closed the key."""
 
     resolved: bool
 
 
-class Cancelled(Value, frozen=True, gc=False):
+class Cancelled(ImmutableRecord, frozen=True, gc=False):
     """The outcome of cancelling an acquire. `released` is the token of the hold that this ended, if any."""
 
     released: int | None
 
 
-class Withdrawn(Value, frozen=True, gc=False):
+class Withdrawn(ImmutableRecord, frozen=True, gc=False):
     """The outcome of removing a disconnected caller's waiter, sent to both the `Withdraw` and the waiter."""
 
     removed: bool
 
 
-class Passed(Value, frozen=True, gc=False):
+class Passed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a read barrier: all earlier operations have been applied."""
 
 
-class Detached(Value, frozen=True, gc=False):
+class Detached(ImmutableRecord, frozen=True, gc=False):
     """The final outcome for a waiting caller whose request was taken over by a retry with the same request id.
 
     The first caller does not learn whether the lock is granted.
     """
 
 
-class Refused(Value, frozen=True, gc=False):
+class Refused(ImmutableRecord, frozen=True, gc=False):
     """The outcome of an operation that was rejected and will never take effect.
 
     `code` is a wire `Code` value. `more_holders` counts the holders omitted from `holders`.

@@ -13,20 +13,20 @@ from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 
 
-def count_session(state: State, session: Session, by: int) -> None:
+def adjust_session_usage(state: State, session: Session, by: int) -> None:
     """Add a session to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         if quota.owner is not None and quota.owner == session.owner and not session.implicit:
             state.tally.quota_sessions[index] += by
 
 
-def count_hold(state: State, hold: Hold, by: int) -> None:
+def adjust_hold_usage(state: State, hold: Hold, by: int) -> None:
     """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         state.tally.quota_holds[index] += by * _count_matching_keys(quota, hold.keys, hold.owner)
 
 
-def count_waiter(state: State, waiter: Waiter, by: int) -> None:
+def adjust_waiter_usage(state: State, waiter: Waiter, by: int) -> None:
     """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         state.tally.quota_waiters[index] += by * _count_matching_keys(

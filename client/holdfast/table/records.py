@@ -42,7 +42,7 @@ class Hold(Struct, eq=False, gc=False):
 
 
 @final
-class SharedPhase(Struct, eq=False):
+class SharedHoldGroup(Struct, eq=False):
     """The concurrent shared holds of one key, by token.
 
     `fence` is the token of the hold that opened the phase. `limit` is the number of permits of a semaphore.
@@ -90,7 +90,7 @@ class Waiter(Struct, eq=False, gc=False):
     scheduled_ms: int = 0
 
 
-class StoredRequest(Struct, eq=False, gc=False):
+class StoredAcquireOutcome(Struct, eq=False, gc=False):
     """The stored outcome of an acquire, for answering retries. Exactly one of `waiter`, `hold` and `refused` is set.
 
     `fingerprint` is None if the request was cancelled before it arrived; any request with that id is then refused.
@@ -105,19 +105,21 @@ class StoredRequest(Struct, eq=False, gc=False):
     checkpoints: tuple[StoredCheckpoint | None, ...] = ()
 
 
-def granted_request(fingerprint: Fingerprint | None, hold: Hold, granted: Granted) -> StoredRequest:
+def build_stored_grant(
+    fingerprint: Fingerprint | None, hold: Hold, granted: Granted
+) -> StoredAcquireOutcome:
     """Build the stored outcome of a granted request, with the fields needed to answer a retry."""
     details = (granted.previous, granted.previous_horizon, granted.checkpoints)
-    return StoredRequest(fingerprint, None, hold, None, *details)
+    return StoredAcquireOutcome(fingerprint, None, hold, None, *details)
 
 
-class RequestCache(Struct, eq=False):
+class AcquireOutcomeCache(Struct, eq=False):
     """The stored acquire outcomes of one session, by request id.
 
     `integer_ids` is sorted, so that acknowledged ids can be sliced off its front.
     """
 
-    by_id: dict[RequestId, StoredRequest] = {}
+    by_id: dict[RequestId, StoredAcquireOutcome] = {}
     integer_ids: list[int] = []
     settled: int = -1
 
@@ -140,7 +142,7 @@ class Session(Struct, eq=False):
     scheduled_ms: int = 0
     holds: dict[int, Hold] = {}
     waiters: dict[int, Waiter] | None = None
-    requests: RequestCache | None = None
+    requests: AcquireOutcomeCache | None = None
     tasks: dict[str, int] | None = None
     forced: list[int] | None = None
 

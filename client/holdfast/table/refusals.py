@@ -20,12 +20,12 @@ def limit_reached(limit: str, maximum: int, what: str) -> Refused:
     return Refused(Code.LIMIT_REACHED, f"the limit of {maximum} {what} is reached", limit=limit)
 
 
-def conflict(field: str, detail: str) -> Refused:
+def field_conflict_refusal(field: str, detail: str) -> Refused:
     """Build the refusal for a field that conflicts with the current state."""
     return Refused(Code.CONFLICT, detail, field=field)
 
 
-def held(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> Refused:
+def key_held_refusal(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> Refused:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
     return Refused(
         Code.HELD,
@@ -36,12 +36,12 @@ def held(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> R
     )
 
 
-def forbidden() -> Refused:
+def forbidden_prefix_refusal() -> Refused:
     """Build the refusal for a force-release that reaches beyond the operator's key prefixes."""
     return Refused(Code.FORBIDDEN, "the hold includes keys that you may not force-release")
 
 
-def closed(view: ClosedView) -> Refused:
+def closed_key_refusal(view: ClosedView) -> Refused:
     """Build the refusal for a closed key, with a different error code for delayed, in doubt and done."""
     ended = "failed" if view.ended == "released" else view.ended
     match view.by:
@@ -62,7 +62,7 @@ def payload_mismatch() -> Refused:
     return Refused(Code.PAYLOAD_MISMATCH, "the key was first used with different arguments")
 
 
-def deadlock(cycle: tuple[DeadlockEdge, ...]) -> Refused:
+def deadlock_refusal(cycle: tuple[DeadlockEdge, ...]) -> Refused:
     """Build the refusal for a request whose wait would deadlock."""
     return Refused(Code.DEADLOCK, "waiting for this would close a circle of waits", cycle=cycle)
 
@@ -89,6 +89,6 @@ def no_such_session() -> Refused:
     )
 
 
-def wait_ended(detail: str) -> Refused:
+def wait_ended_refusal(detail: str) -> Refused:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refused(Code.WAIT_TIMEOUT, detail)

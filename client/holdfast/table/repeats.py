@@ -12,35 +12,42 @@ from bisect import bisect_left, bisect_right, insort
 from holdfast.table.operations import Acquire, Origin
 from holdfast.table.outcomes import Detached, Granted, Queued, Refused
 from holdfast.table.records import (
+    AcquireOutcomeCache,
     Fingerprint,
-    RequestCache,
     RequestId,
     Session,
-    StoredRequest,
+    StoredAcquireOutcome,
     Waiter,
 )
-from holdfast.table.refusals import conflict, limit_reached, not_held, wait_ended
+from holdfast.table.refusals import (
+    field_conflict_refusal,
+    limit_reached,
+    not_held,
+    wait_ended_refusal,
+)
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
     dequeue,
     fence_of,
-    promote_waiters,
+    grant_unblocked_waiters,
     queue_position,
     remaining_lease_ms,
 )
 
 
-def fingerprint_of(operation: Acquire) -> Fingerprint:
+def acquire_retry_fingerprint(operation: Acquire) -> Fingerprint:
     """Return the fields of an acquire that must match in a retry, which excludes `wait_ms` and `settled`."""
     return (operation.keys, operation.ttl_ms, operation.owner, operation.context, operation.terms)
 
 
-def store_request(session: Session, request_id: RequestId, request: StoredRequest) -> None:
+def store_request_outcome(
+    session: Session, request_id: RequestId, request: StoredAcquireOutcome
+) -> None:
     """Store the outcome of a request in its session, for answering retries."""
     cache = session.requests
     if cache is None:
-        cache = session.requests = RequestCache()
+        cache = session.requests = AcquireOutcomeCache()
     cache.by_id[request_id] = request
     if isinstance(request_id, int):
         ids = cache.integer_ids
@@ -50,7 +57,7 @@ def store_request(session: Session, request_id: RequestId, request: StoredReques
             insort(ids, request_id)
 
 
-def delete_request(session: Session, request_id: RequestId) -> None:
+def delete_request_outcome(session: Session, request_id: RequestId) -> None:
     """Delete the stored outcome of a request, so that its id can be reused."""
     cache = session.requests
     if cache is None or cache.by_id.pop(request_id, None) is None:
@@ -59,12 +66,12 @@ def delete_request(session: Session, request_id: RequestId) -> None:
         del cache.integer_ids[bisect_left(cache.integer_ids, request_id)]
 
 
-def is_settled(cache: RequestCache, request_id: RequestId) -> bool:
+def is_request_acknowledged(cache: AcquireOutcomeCache, request_id: RequestId) -> bool:
     """Return whether the client has acknowledged this request id, which may then never execute again."""
     return isinstance(request_id, int) and request_id <= cache.settled
 
 
-def check_request_capacity(state: State, cache: RequestCache) -> Refused | None:
+def check_outcome_cache_capacity(state: State, cache: AcquireOutcomeCache) -> Refused | None:
     """Return a refusal if the session cannot store another request outcome, or None."""
     maximum = state.limits.request_ids_per_session_max
     if len(cache.by_id) >= maximum:
@@ -72,7 +79,7 @@ def check_request_capacity(state: State, cache: RequestCache) -> Refused | None:
     return None
 
 
-def delete_settled_requests(
+def delete_acknowledged_outcomes(
     state: State, session: Session, settled: int, out: OutcomeList
 ) -> Steps | None:
     """Delete the stored outcomes of integer request ids up to `settled`, which the client has acknowledged.
@@ -81,7 +88,7 @@ def delete_settled_requests(
     """
     cache = session.requests
     if cache is None:
-        cache = session.requests = RequestCache()
+        cache = session.requests = AcquireOutcomeCache()
     if settled <= cache.settled:
         return None
     cache.settled = settled
@@ -94,11 +101,13 @@ def delete_settled_requests(
             waiters.append(waiter)
     del ids[:count]
     return (
-        run_first_steps(_cancel_settled_waiters(state, session, waiters, out)) if waiters else None
+        run_first_steps(_cancel_abandoned_waiters(state, session, waiters, out))
+        if waiters
+        else None
     )
 
 
-def _cancel_settled_waiters(
+def _cancel_abandoned_waiters(
     state: State, session: Session, waiters: list[Waiter], out: OutcomeList
 ) -> Steps:
     changed: dict[str, None] = {}
@@ -107,11 +116,14 @@ def _cancel_settled_waiters(
         if session.implicit:  # without a lease, the session would never expire
             del state.sessions[session.id]
         out.append(
-            (waiter.attachment, wait_ended("the client abandoned the request by settling its id"))
+            (
+                waiter.attachment,
+                wait_ended_refusal("the client abandoned the request by settling its id"),
+            )
         )
         changed.update(dict.fromkeys(waiter.keys))
         yield
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 def replay_outcome(
@@ -119,19 +131,23 @@ def replay_outcome(
     origin: Origin,
     operation: Acquire,
     session: Session,
-    request: StoredRequest,
+    request: StoredAcquireOutcome,
     out: OutcomeList,
 ) -> None:
     """Respond to a retried acquire with its stored outcome, or attach the retry to the queued waiter."""
-    if request.fingerprint is not None and request.fingerprint != fingerprint_of(operation):
+    if request.fingerprint is not None and request.fingerprint != acquire_retry_fingerprint(
+        operation
+    ):
         out.append(
             (
                 origin,
-                conflict("request_id", "the request id was already used for a different request"),
+                field_conflict_refusal(
+                    "request_id", "the request id was already used for a different request"
+                ),
             )
         )
     elif request.waiter is not None:
-        _reattach_waiter(state, request.waiter, origin, operation.wait_ms, out)
+        _redirect_waiter_to_retry(state, request.waiter, origin, operation.wait_ms, out)
     elif request.hold is not None:
         hold = request.hold
         if hold.ended is not None:
@@ -155,7 +171,7 @@ def replay_outcome(
         out.append((origin, request.refused))
 
 
-def _reattach_waiter(
+def _redirect_waiter_to_retry(
     state: State, waiter: Waiter, origin: Origin, wait_ms: int, out: OutcomeList
 ) -> None:
     """Redirect a waiter's outcome to the newest retry, keeping its position in the queue."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from holdfast.table import attempts, outcomes, quotas, refusals
-from holdfast.table.closed_views import closed_view
+from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.deadlocks import find_deadlock_cycle
 from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL
 from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
@@ -29,38 +29,38 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
 from holdfast.table.records import (
+    AcquireOutcomeCache,
     Closure,
     Hold,
-    RequestCache,
     Session,
-    StoredRequest,
+    StoredAcquireOutcome,
     Waiter,
-    granted_request,
+    build_stored_grant,
 )
 from holdfast.table.repeats import (
-    check_request_capacity,
-    delete_request,
-    delete_settled_requests,
-    fingerprint_of,
-    is_settled,
+    acquire_retry_fingerprint,
+    check_outcome_cache_capacity,
+    delete_acknowledged_outcomes,
+    delete_request_outcome,
+    is_request_acknowledged,
     replay_outcome,
-    store_request,
+    store_request_outcome,
 )
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import (
     are_keys_available,
-    check_grant,
-    check_token_available,
+    check_options_allow_grant,
+    check_tokens_not_exhausted,
     close_key,
-    current_semaphore_limit,
     dequeue,
     end_hold,
     enqueue,
     grant,
+    grant_unblocked_waiters,
+    key_use_and_semaphore_limit,
     list_holders,
-    longest_queue,
-    promote_waiters,
+    longest_queue_length,
     refuse_waiter,
     remaining_lease_ms,
     reopen_key,
@@ -68,7 +68,7 @@ from holdfast.table.table import (
 from holdfast.table.validation import (
     check_acquire,
     check_cancel,
-    check_new_session,
+    check_new_session_id,
     check_open_session,
 )
 
@@ -84,11 +84,11 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         if refusal is None and state.limits.quotas:
             refusal = quotas.check_session_quota(state, operation.owner)
     elif refusal is None and session is not None and session.implicit:
-        refusal = refusals.conflict(
+        refusal = refusals.field_conflict_refusal(
             "session", "the id is in use by an implicit session; choose another"
         )
     elif refusal is None and session is not None and session.ttl_ms != operation.ttl_ms:
-        refusal = refusals.conflict(
+        refusal = refusals.field_conflict_refusal(
             "ttl_ms", f"the session is already open with ttl_ms={session.ttl_ms}"
         )
     if refusal is not None:
@@ -99,9 +99,9 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         deadline_ms = state.cluster_time_ms + operation.ttl_ms
         session = Session(operation.session, operation.ttl_ms, operation.owner, False, deadline_ms)
         state.sessions[session.id] = session
-        state.deadlines.add_session(session)
+        state.deadlines.schedule_session_expiry(session)
         if state.limits.quotas:
-            quotas.count_session(state, session, 1)
+            quotas.adjust_session_usage(state, session, 1)
     opened = outcomes.SessionOpened(
         session.id, session.ttl_ms, remaining_lease_ms(state, session), created
     )
@@ -153,7 +153,7 @@ def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) 
         yield from close_keys_after_hold(state, hold, ended, changed, out)
         yield
     remove_session(state, session, ended)
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 def close_keys_after_hold(
@@ -192,7 +192,7 @@ def remove_session(state: State, session: Session, ended: Ended) -> None:
     """Delete a session that has no holds or waiters left, and record how it ended."""
     del state.sessions[session.id]
     if state.limits.quotas:
-        quotas.count_session(state, session, -1)
+        quotas.adjust_session_usage(state, session, -1)
     state.history.session_ended(session.id, ended)
 
 
@@ -203,7 +203,7 @@ def _refuse_missing_session(state: State, session: str) -> Refused:
 
 def _check_can_open_session(state: State, session: str) -> Refused | None:
     """Return a refusal if a session with this id cannot be opened, or None."""
-    refusal = check_new_session(session)
+    refusal = check_new_session_id(session)
     if refusal is not None:
         return refusal
     if session in state.history.ended_sessions:
@@ -226,14 +226,14 @@ def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) 
         out.append((origin, refusal))
         return None
     if session is not None and operation.settled is not None:
-        steps = delete_settled_requests(state, session, operation.settled, out)
+        steps = delete_acknowledged_outcomes(state, session, operation.settled, out)
         if steps is not None:
-            return _settle_then_acquire(steps, state, origin, operation, session, out)
+            return _drop_acknowledged_then_acquire(steps, state, origin, operation, session, out)
     _replay_or_acquire(state, origin, operation, session, out)
     return None
 
 
-def _settle_then_acquire(
+def _drop_acknowledged_then_acquire(
     steps: Steps,
     state: State,
     origin: Origin,
@@ -258,13 +258,13 @@ def _replay_or_acquire(
             if request is not None:
                 replay_outcome(state, origin, operation, session, request, out)
                 return
-            if is_settled(cache, request_id):
+            if is_request_acknowledged(cache, request_id):
                 detail = "the request id was already settled (acknowledged); use a higher one"
-                refusal = refusals.conflict("request_id", detail)
+                refusal = refusals.field_conflict_refusal("request_id", detail)
             elif len(cache.by_id) >= state.limits.request_ids_per_session_max:
-                refusal = check_request_capacity(state, cache)
+                refusal = check_outcome_cache_capacity(state, cache)
         if session.implicit:
-            refusal = refusals.conflict(
+            refusal = refusals.field_conflict_refusal(
                 "session", "an implicit session allows only one acquire; use a new id"
             )
         if refusal is not None:
@@ -273,8 +273,8 @@ def _replay_or_acquire(
     refusal = _grant_or_enqueue(state, origin, operation, session, out)
     if refusal is not None:
         if request_id is not None and session is not None:
-            request = StoredRequest(fingerprint_of(operation), refused=refusal)
-            store_request(session, request_id, request)
+            request = StoredAcquireOutcome(acquire_retry_fingerprint(operation), refused=refusal)
+            store_request_outcome(session, request_id, request)
         out.append((origin, refusal))
 
 
@@ -290,7 +290,7 @@ def _check_acquire_session(
     if session is None:
         return _check_can_open_session(state, operation.session)
     if not session.implicit or operation.request_id is None:
-        return refusals.conflict(
+        return refusals.field_conflict_refusal(
             "session", "ttl_ms creates a new session, but this session id is in use"
         )
     return None
@@ -306,12 +306,12 @@ def _grant_or_enqueue(
         owner = session.owner
     is_grantable = are_keys_available(state, keys, terms)
     refusal = (
-        check_grant(state, keys, terms)
+        check_options_allow_grant(state, keys, terms)
         if is_grantable
         else _check_can_wait(state, operation, session, owner)
     )
     if refusal is None:
-        refusal = _check_capacity(state, keys, owner, is_grantable)
+        refusal = _check_acquire_capacity(state, keys, owner, is_grantable)
     if refusal is not None:
         return refusal
     if session is None:  # an implicit session; validation has ensured that ttl_ms is set
@@ -322,13 +322,17 @@ def _grant_or_enqueue(
         hold, granted = grant(state, session, operation, owner, 0)
         out.append((origin, granted))
         if request_id is not None:
-            request = granted_request(fingerprint_of(operation), hold, granted)
-            store_request(session, request_id, request)
+            request = build_stored_grant(acquire_retry_fingerprint(operation), hold, granted)
+            store_request_outcome(session, request_id, request)
         return None
     waiter, position = enqueue(state, session, operation, owner, origin)
     out.append((origin, Queued(position)))
     if request_id is not None:
-        store_request(session, request_id, StoredRequest(fingerprint_of(operation), waiter=waiter))
+        store_request_outcome(
+            session,
+            request_id,
+            StoredAcquireOutcome(acquire_retry_fingerprint(operation), waiter=waiter),
+        )
     return None
 
 
@@ -338,20 +342,20 @@ def _check_can_wait(
     """Return the refusal of a request that cannot be granted now, or None if it may wait."""
     keys, terms = operation.keys, operation.terms
     if terms.attempt is not None and (
-        refusal := attempts.check_running_digest(state, terms.attempt)
+        refusal := attempts.check_holder_digest_matches(state, terms.attempt)
     ):
         return refusal
     delay: Closure | None = None
     for key in keys:
         closure = state.closures.get(key)
         if closure is not None:
-            if refusal := attempts.check_closure(state, closure, terms):
+            if refusal := attempts.check_closed_key_refusal(state, closure, terms):
                 return refusal
             if closure.by == "delay":
                 delay = delay or closure
-        is_in_use, limit = current_semaphore_limit(state, key)
-        if is_in_use and limit != terms.limit:
-            return refusals.conflict(
+        is_key_held_or_awaited, limit = key_use_and_semaphore_limit(state, key)
+        if is_key_held_or_awaited and limit != terms.limit:
+            return refusals.field_conflict_refusal(
                 "limit", f"the limit of this key is {limit or 'none'} while it is in use"
             )
     if operation.wait_ms == 0:
@@ -359,17 +363,17 @@ def _check_can_wait(
         found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)
         state.effort += len(found)
         if delay is not None and not found:
-            return refusals.closed(closed_view(state, delay))
-        return refusals.held(found, longest_queue(state, keys), more)
+            return refusals.closed_key_refusal(build_closed_key_view(state, delay))
+        return refusals.key_held_refusal(found, longest_queue_length(state, keys), more)
     if session is not None and (cycle := find_deadlock_cycle(state, session, operation, owner)):
         state.totals.deadlocks += 1
         if state.level >= BOUNDED_REFUSALS_LEVEL and len(cycle) > REPORTED_CYCLE_EDGES_MAX:
             cycle = (*cycle[: REPORTED_CYCLE_EDGES_MAX - 1], cycle[-1])  # keep the closing edge
-        return refusals.deadlock(cycle)
+        return refusals.deadlock_refusal(cycle)
     return None
 
 
-def _check_capacity(
+def _check_acquire_capacity(
     state: State, keys: tuple[str, ...], owner: str | None, is_grantable: bool
 ) -> Refused | None:
     limits = state.limits
@@ -382,10 +386,10 @@ def _check_capacity(
         if refusal is not None:
             return refusal
     if is_grantable:
-        return check_token_available(state)
+        return check_tokens_not_exhausted(state)
     if len(state.waiters) >= limits.waiters_max:
         return refusals.limit_reached("waiters_max", limits.waiters_max, "waiters")
-    if longest_queue(state, keys) >= limits.waiters_per_key_max:
+    if longest_queue_length(state, keys) >= limits.waiters_per_key_max:
         return refusals.limit_reached(
             "waiters_per_key_max", limits.waiters_per_key_max, "waiters for one key"
         )
@@ -435,16 +439,16 @@ def _release_hold(
     if session.implicit:
         remove_session(state, session, "released")
     if outcome is not None or hold.terms.attempt is not None:
-        return run_first_steps(_close_and_promote(state, hold, out, outcome))
-    return promote_waiters(state, hold.keys, out) if state.queues else None
+        return run_first_steps(_close_keys_and_grant_waiters(state, hold, out, outcome))
+    return grant_unblocked_waiters(state, hold.keys, out) if state.queues else None
 
 
-def _close_and_promote(
+def _close_keys_and_grant_waiters(
     state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None
 ) -> Steps:
     changed: dict[str, None] = {}
     yield from close_keys_after_hold(state, hold, "released", changed, out, outcome)
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) -> Steps | None:
@@ -458,24 +462,26 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) ->
         out.append((origin, refusal or _refuse_missing_session(state, operation.session)))
         return None
     request_id = operation.request_id
-    cache = session.requests or RequestCache()
+    cache = session.requests or AcquireOutcomeCache()
     request = cache.by_id.get(request_id)
     if request is None:
-        is_over = is_settled(cache, request_id)
-        refusal = None if is_over else check_request_capacity(state, cache)
+        is_over = is_request_acknowledged(cache, request_id)
+        refusal = None if is_over else check_outcome_cache_capacity(state, cache)
         if refusal is None and not is_over:
-            cancelled = refusals.wait_ended("cancelled by its client before it arrived")
-            store_request(session, request_id, StoredRequest(None, refused=cancelled))
+            cancelled = refusals.wait_ended_refusal("cancelled by its client before it arrived")
+            store_request_outcome(
+                session, request_id, StoredAcquireOutcome(None, refused=cancelled)
+            )
         out.append((origin, refusal or outcomes.Cancelled(None)))
     elif request.waiter is not None:
         waiter, request.waiter = request.waiter, None
-        request.refused = refusals.wait_ended("cancelled by its client")
+        request.refused = refusals.wait_ended_refusal("cancelled by its client")
         out.append((origin, outcomes.Cancelled(None)))
         out.append((waiter.attachment, request.refused))
         dequeue(state, waiter)
         if session.implicit:
             remove_session(state, session, "released")
-        return promote_waiters(state, waiter.keys, out)
+        return grant_unblocked_waiters(state, waiter.keys, out)
     elif request.hold is not None and request.hold.ended is None:
         out.append((origin, outcomes.Cancelled(request.hold.token)))
         return _release_hold(
@@ -493,7 +499,7 @@ def withdraw(state: State, origin: Origin, operation: Withdraw, out: OutcomeList
     if waiter is None:
         return None
     _withdraw_waiter(state, waiter, out)
-    return promote_waiters(state, waiter.keys, out)
+    return grant_unblocked_waiters(state, waiter.keys, out)
 
 
 def _withdraw_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
@@ -501,7 +507,7 @@ def _withdraw_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
     session = state.sessions[waiter.session]
     dequeue(state, waiter)
     if waiter.request_id is not None:
-        delete_request(session, waiter.request_id)
+        delete_request_outcome(session, waiter.request_id)
     if session.implicit:
         del state.sessions[session.id]
     out.append((waiter.attachment, outcomes.Withdrawn(True)))
@@ -529,13 +535,15 @@ def withdraw_waiters_of_restarted_nodes(
             _withdraw_waiter(state, waiter, out)
             changed.update(dict.fromkeys(waiter.keys))
             yield
-    yield from promote_waiters(state, changed, out) or ()
+    yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
 # --- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def pass_barrier(_state: State, origin: Origin, _operation: Barrier, out: OutcomeList) -> None:
+def acknowledge_read_barrier(
+    _state: State, origin: Origin, _operation: Barrier, out: OutcomeList
+) -> None:
     """Acknowledge a read barrier without changing the state."""
     out.append((origin, outcomes.Passed()))
 
@@ -545,18 +553,20 @@ def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: O
     out.append((origin, refusals.bad_request("operation", operation.reason)))
 
 
-def expire(state: State, record: Session | Waiter | Closure, out: OutcomeList) -> Steps | None:
+def expire_due_record(
+    state: State, record: Session | Waiter | Closure, out: OutcomeList
+) -> Steps | None:
     """Expire a session, time out a waiter, or reopen a closed key whose deadline has passed."""
     if type(record) is Session:
         state.totals.expired_sessions += 1
         return run_first_steps(end_session(state, record, "expired", out))
     if type(record) is Waiter:
         state.totals.wait_timeouts += 1
-        refuse_waiter(state, record, refusals.wait_ended("waited in vain"), out)
-        return promote_waiters(state, record.keys, out)
+        refuse_waiter(state, record, refusals.wait_ended_refusal("waited in vain"), out)
+        return grant_unblocked_waiters(state, record.keys, out)
     reopen_key(state, record)
     if record.by == "done":
         now_ms = state.cluster_time_ms
         event = ("forgotten", now_ms, state.wall_ms, record.token, (record.key,))
         state.event_log.append(event, 1)
-    return promote_waiters(state, (record.key,), out)
+    return grant_unblocked_waiters(state, (record.key,), out)

@@ -29,13 +29,13 @@ class KeyFilter(NamedTuple):
     has: Callable[[State, str], bool]
 
 
-def is_in_use(state: State, key: str) -> bool:
+def is_key_held_or_awaited(state: State, key: str) -> bool:
     """Return whether a key is held or waited for."""
     occupant = state.occupants.get(key)
     return (occupant is not None and type(occupant) is not Closure) or key in state.queues
 
 
-IN_USE: Final = KeyFilter(lambda state: state.occupants, is_in_use)
+IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
 """The listing filter for keys that are held or waited for."""
 
 
@@ -49,7 +49,7 @@ def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
     return KeyFilter(lambda state: state.closures, has)
 
 
-class Scan:
+class KeyPageScan:
     """An incremental search for one page of keys.
 
     Call `step` until it returns True. Then `keys` is the page and `following` is the next cursor, or None at the end. A page
@@ -82,7 +82,7 @@ class Scan:
             return False  # the page is made in a step of its own
         if not is_up_to_date:
             return False
-        self._finish(state)
+        self._finalize_page(state)
         return True
 
     def _begin(self, state: State) -> None:
@@ -97,16 +97,16 @@ class Scan:
         event_log = state.event_log
         if self._revision < event_log.last_revision:
             for record in event_log.read(self._revision, RECORDS_PER_STEP):
-                self._changed.update(filter(self._is_in_range, record.keys))
+                self._changed.update(filter(self._matches_cursor_and_prefixes, record.keys))
                 self._revision = record.revision
         return self._revision == event_log.last_revision
 
     def _collect_matches(self, state: State, keys: Iterable[str]) -> None:
         has = self._kind.has
-        found = [key for key in keys if self._is_in_range(key) and has(state, key)]
+        found = [key for key in keys if self._matches_cursor_and_prefixes(key) and has(state, key)]
         self._found = sorted(self._found + found)[: self._limit + 1]
 
-    def _is_in_range(self, key: str) -> bool:
+    def _matches_cursor_and_prefixes(self, key: str) -> bool:
         if key <= self._after:
             return False
         prefixes = self._prefixes
@@ -116,14 +116,14 @@ class Scan:
         number = bisect_right(prefixes, key)
         return number > 0 and key.startswith(prefixes[number - 1])
 
-    def _finish(self, state: State) -> None:
+    def _finalize_page(self, state: State) -> None:
         found, limit, has = self._found, self._limit, self._kind.has
         # Beyond this key, the scan knows only the keys that changed.
         horizon = found[limit] if len(found) > limit else None
         candidates = {
             *found,
             *self._changed,
-            *filter(self._is_in_range, _unheld_keys_with_waiters(state)),
+            *filter(self._matches_cursor_and_prefixes, _unheld_keys_with_waiters(state)),
         }
         present = sorted(
             key for key in candidates if (horizon is None or key <= horizon) and has(state, key)

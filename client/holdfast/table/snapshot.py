@@ -19,14 +19,19 @@ import msgpack
 from msgspec.structs import astuple
 
 from holdfast.table import outcomes, quotas, records
-from holdfast.table.codec import decode_terms, encode_terms
-from holdfast.table.event_log import Block
+from holdfast.table.codec import decode_lock_options, encode_lock_options
+from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.levels import LEVEL_MAX, SUPPORTED_LEVELS
 from holdfast.table.limits import Limits
 from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
 from holdfast.table.packing import open_unpacker, pack
 from holdfast.table.state import State
-from holdfast.table.table import fences_of, index_closure, index_hold, index_waiter
+from holdfast.table.table import (
+    index_hold,
+    index_waiter,
+    register_closed_key,
+    shared_hold_fences_per_key,
+)
 
 LEVEL_1_VERSION: Final = 2
 """The snapshot version for format level 1. It has no level field, so that level 1 nodes can read it."""
@@ -70,17 +75,24 @@ def encode_state(state: State) -> bytes:
             ],
             [[node, boot, sequence] for node, (boot, sequence) in state.origins.last.items()],
             [_encode_session(session) for session in state.sessions.values()],
-            [_encode_active_hold(state, hold) for hold in state.holds.values()],
+            [_encode_hold_with_fences(state, hold) for hold in state.holds.values()],
             [_encode_waiter(waiter) for waiter in state.waiters.values()],
-            [_encode_requests(session) for session in state.sessions.values() if session.requests],
-            [[key, *_encode_previous(previous)] for key, previous in history.previous.items()],
+            [
+                _encode_request_cache(session)
+                for session in state.sessions.values()
+                if session.requests
+            ],
+            [
+                [key, *_encode_last_hold_record(previous)]
+                for key, previous in history.previous.items()
+            ],
             [
                 [token, *history.endings[token], *history.forced.get(token, ())]
                 for token in history.ending_order
             ],
             [[name, history.ended_sessions[name]] for name in history.ended_order],
-            [_encode_closure(closure) for closure in state.closures.values()],
-            [_encode_checkpoint(state, key) for key in state.checkpoints],
+            [_encode_closed_key(closure) for closure in state.closures.values()],
+            [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
             event_log.blocks,
             event_log.open,
         ]
@@ -90,7 +102,7 @@ def encode_state(state: State) -> bytes:
 def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
     """Decode a snapshot in steps. The generator returns the state, and any step may raise `SnapshotUnreadable`."""
     try:
-        return (yield from _decode(_SectionReader(data), limits))
+        return (yield from _decode_sections_in_steps(_SectionReader(data), limits))
     except SnapshotUnreadable:
         raise
     except (
@@ -144,7 +156,9 @@ class _SectionReader:
             raise ValueError("trailing bytes after the snapshot")
 
 
-def _decode(sections: _SectionReader, limits: Limits) -> Generator[None, None, State]:
+def _decode_sections_in_steps(
+    sections: _SectionReader, limits: Limits
+) -> Generator[None, None, State]:
     numbers, totals = sections.read_section(), sections.read_section()
     state = State(limits)
     if sections.version == VERSION:
@@ -164,11 +178,11 @@ def _decode(sections: _SectionReader, limits: Limits) -> Generator[None, None, S
     return state
 
 
-def _read_origin(state: State, node: str, boot: int, sequence: int) -> None:
+def _restore_node_sequence(state: State, node: str, boot: int, sequence: int) -> None:
     state.origins.last[node] = (boot, sequence)
 
 
-def _read_session(
+def _restore_session(
     state: State,
     name: str,
     ttl_ms: int,
@@ -179,12 +193,12 @@ def _read_session(
 ) -> None:
     session = state.sessions[name] = records.Session(name, ttl_ms, owner, implicit, deadline_ms)
     session.forced = forced
-    state.deadlines.add_session(session)
+    state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
-        quotas.count_session(state, session, 1)
+        quotas.adjust_session_usage(state, session, 1)
 
 
-def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
+def _restore_hold(state: State, fences: list[int], *fields: Any) -> None:
     """Restore a hold from a snapshot, with the stored fences of its shared keys.
 
     The fences cannot be recomputed, because the hold that opened a shared phase may have ended.
@@ -193,7 +207,7 @@ def _read_hold(state: State, fences: list[int], *fields: Any) -> None:
     index_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
         phase = state.occupants[key]
-        if isinstance(phase, records.SharedPhase):
+        if isinstance(phase, records.SharedHoldGroup):
             phase.fence = fence
 
 
@@ -206,7 +220,7 @@ def _check_format_level(value: object) -> int:
     return value
 
 
-def _read_waiter(
+def _restore_waiter(
     state: State,
     number: int,
     session: str,
@@ -219,20 +233,27 @@ def _read_waiter(
     since_ms: int,
     deadline_ms: int,
 ) -> None:
-    fields = (tuple(keys), owner, decode_terms(terms), context, request_id, Origin(*attachment))
+    fields = (
+        tuple(keys),
+        owner,
+        decode_lock_options(terms),
+        context,
+        request_id,
+        Origin(*attachment),
+    )
     waiter = records.Waiter(number, session, *fields, since_ms, deadline_ms)
     index_waiter(state, state.sessions[session], waiter)
 
 
-def _read_requests(state: State, session: str, settled: int, by_id: list[Any]) -> None:
-    state.sessions[session].requests = _decode_requests(state, settled, by_id)
+def _restore_request_cache(state: State, session: str, settled: int, by_id: list[Any]) -> None:
+    state.sessions[session].requests = _decode_request_cache(state, settled, by_id)
 
 
-def _read_previous(state: State, key: str, *fields: Any) -> None:
-    state.history.restore_previous(key, outcomes.Previous(*fields))
+def _restore_last_hold_record(state: State, key: str, *fields: Any) -> None:
+    state.history.restore_last_hold_record(key, outcomes.Previous(*fields))
 
 
-def _read_ending(
+def _restore_hold_end_record(
     state: State, token: int, session: str, ended: outcomes.Ended, *forced: Any
 ) -> None:
     state.history.endings[token] = (session, ended)
@@ -242,16 +263,16 @@ def _read_ending(
         state.history.forced[token] = (tuple(keys), floor)
 
 
-def _read_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
+def _restore_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
     state.history.ended_sessions[session] = ended
     state.history.ended_order.append(session)
 
 
-def _read_closure(state: State, *fields: Any) -> None:
-    index_closure(state, records.Closure(*fields))
+def _restore_closed_key(state: State, *fields: Any) -> None:
+    register_closed_key(state, records.Closure(*fields))
 
 
-def _read_checkpoint(
+def _restore_checkpoint(
     state: State, key: str, token: int, value: str, number: int, evictable: bool = False
 ) -> None:
     note = state.checkpoints[key] = outcomes.StoredCheckpoint(token, value, number)
@@ -260,13 +281,13 @@ def _read_checkpoint(
     state.tally.checkpoint_bytes += len(note.value.encode())
 
 
-def _read_block(state: State, *fields: Any) -> None:
-    block = Block(*fields)
+def _restore_event_block(state: State, *fields: Any) -> None:
+    block = SealedEventBlock(*fields)
     state.event_log.blocks.append(block)
     state.event_log.size += len(block.packed)
 
 
-def _read_record(
+def _restore_unsealed_event(
     state: State, kind: str, cluster_ms: int, wall_ms: int, token: int, keys: list[str], *more: Any
 ) -> None:
     state.event_log.open.append((kind, cluster_ms, wall_ms, token, tuple(keys), *more))
@@ -274,18 +295,18 @@ def _read_record(
 
 
 _READERS: Final[tuple[Callable[..., None], ...]] = (
-    _read_origin,
-    _read_session,
-    _read_hold,
-    _read_waiter,
-    _read_requests,
-    _read_previous,
-    _read_ending,
-    _read_ended_session,
-    _read_closure,
-    _read_checkpoint,
-    _read_block,
-    _read_record,
+    _restore_node_sequence,
+    _restore_session,
+    _restore_hold,
+    _restore_waiter,
+    _restore_request_cache,
+    _restore_last_hold_record,
+    _restore_hold_end_record,
+    _restore_ended_session,
+    _restore_closed_key,
+    _restore_checkpoint,
+    _restore_event_block,
+    _restore_unsealed_event,
 )
 """The decoder of each list section of a snapshot, in the order in which `encode_state` writes them."""
 
@@ -307,15 +328,15 @@ def _encode_hold(hold: records.Hold) -> list[Any]:
         hold.session,
         hold.keys,
         hold.owner,
-        _encode_terms(hold.terms),
+        _encode_nondefault_lock_options(hold.terms),
         hold.context,
         hold.granted_ms,
-        *(() if hold.doubt is None else (_encode_closure(hold.doubt),)),
+        *(() if hold.doubt is None else (_encode_closed_key(hold.doubt),)),
     ]
 
 
-def _encode_active_hold(state: State, hold: records.Hold) -> list[Any]:
-    fences = () if hold.terms.mode == "exclusive" else fences_of(state, hold)
+def _encode_hold_with_fences(state: State, hold: records.Hold) -> list[Any]:
+    fences = () if hold.terms.mode == "exclusive" else shared_hold_fences_per_key(state, hold)
     return [fences, *_encode_hold(hold)]
 
 
@@ -330,14 +351,14 @@ def _decode_hold(
     doubt: list[Any] | None = None,
 ) -> records.Hold:
     hold = records.Hold(
-        token, session, tuple(keys), owner, decode_terms(terms), context, granted_ms
+        token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
     if doubt is not None:
         hold.doubt = records.Closure(*doubt)
     return hold
 
 
-def _encode_closure(closure: records.Closure) -> list[Any]:
+def _encode_closed_key(closure: records.Closure) -> list[Any]:
     return [
         closure.key,
         closure.by,
@@ -349,8 +370,8 @@ def _encode_closure(closure: records.Closure) -> list[Any]:
     ]
 
 
-def _encode_terms(terms: Terms) -> list[Any] | None:
-    return None if terms == DEFAULT_TERMS else encode_terms(terms)
+def _encode_nondefault_lock_options(terms: Terms) -> list[Any] | None:
+    return None if terms == DEFAULT_TERMS else encode_lock_options(terms)
 
 
 def _encode_waiter(waiter: records.Waiter) -> list[Any]:
@@ -359,7 +380,7 @@ def _encode_waiter(waiter: records.Waiter) -> list[Any]:
         waiter.session,
         waiter.keys,
         waiter.owner,
-        _encode_terms(waiter.terms),
+        _encode_nondefault_lock_options(waiter.terms),
         waiter.context,
         waiter.request_id,
         waiter.attachment,
@@ -368,28 +389,31 @@ def _encode_waiter(waiter: records.Waiter) -> list[Any]:
     ]
 
 
-def _encode_previous(previous: outcomes.Previous) -> list[Any]:
+def _encode_last_hold_record(previous: outcomes.Previous) -> list[Any]:
     fields = [previous.token, previous.ended, previous.floor, previous.resolved]
     if previous.failed or previous.unclean is not None:
         fields += (previous.failed, previous.unclean)
     return fields
 
 
-def _encode_checkpoint(state: State, key: str) -> list[Any]:
-    fields = [key, *_encode_note(state.checkpoints[key])]
+def _encode_keyed_checkpoint(state: State, key: str) -> list[Any]:
+    fields = [key, *_encode_checkpoint_fields(state.checkpoints[key])]
     return [*fields, True] if key in state.evictable else fields
 
 
-def _encode_requests(session: records.Session) -> list[Any]:
-    cache = session.requests or records.RequestCache()
+def _encode_request_cache(session: records.Session) -> list[Any]:
+    cache = session.requests or records.AcquireOutcomeCache()
     return [
         session.id,
         cache.settled,
-        [[request_id, *_encode_request(request)] for request_id, request in cache.by_id.items()],
+        [
+            [request_id, *_encode_stored_outcome(request)]
+            for request_id, request in cache.by_id.items()
+        ],
     ]
 
 
-def _encode_request(request: records.StoredRequest) -> list[Any]:
+def _encode_stored_outcome(request: records.StoredAcquireOutcome) -> list[Any]:
     """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
     hold, refused = request.hold, request.refused
     return [
@@ -397,19 +421,22 @@ def _encode_request(request: records.StoredRequest) -> list[Any]:
         None if request.waiter is None else request.waiter.number,
         None if hold is None else [*_encode_hold(hold), hold.ended],
         None if refused is None else _encode_refused(refused),
-        [None if before is None else _encode_previous(before) for before in request.previous],
+        [
+            None if before is None else _encode_last_hold_record(before)
+            for before in request.previous
+        ],
         request.previous_horizon,
-        [None if note is None else _encode_note(note) for note in request.checkpoints],
+        [None if note is None else _encode_checkpoint_fields(note) for note in request.checkpoints],
     ]
 
 
-def _encode_note(note: outcomes.StoredCheckpoint) -> list[Any]:
+def _encode_checkpoint_fields(note: outcomes.StoredCheckpoint) -> list[Any]:
     return [note.token, note.value, note.number]
 
 
 def _encode_fingerprint(fingerprint: records.Fingerprint) -> list[Any]:
     keys, ttl_ms, owner, context, terms = fingerprint
-    return [keys, ttl_ms, owner, context, _encode_terms(terms)]
+    return [keys, ttl_ms, owner, context, _encode_nondefault_lock_options(terms)]
 
 
 def _encode_refused(refused: outcomes.Refused) -> list[Any]:
@@ -428,13 +455,15 @@ def _encode_refused(refused: outcomes.Refused) -> list[Any]:
     ]
 
 
-def _decode_requests(state: State, settled: int, by_id: list[Any]) -> records.RequestCache:
-    cache = records.RequestCache(settled=settled)
+def _decode_request_cache(
+    state: State, settled: int, by_id: list[Any]
+) -> records.AcquireOutcomeCache:
+    cache = records.AcquireOutcomeCache(settled=settled)
     for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
-        request = records.StoredRequest(None, previous_horizon=horizon)
+        request = records.StoredAcquireOutcome(None, previous_horizon=horizon)
         if fingerprint is not None:
             keys, ttl_ms, owner, context, terms = fingerprint
-            request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_terms(terms))
+            request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_lock_options(terms))
         if number is not None:
             request.waiter = state.waiters[number]
         if hold is not None:

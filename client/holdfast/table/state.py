@@ -10,19 +10,19 @@ from dataclasses import dataclass, field
 
 from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
-from holdfast.table.history import History
+from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.levels import LOWEST_LEVEL
 from holdfast.table.limits import Limits
 from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
 from holdfast.table.outcomes import ClosedBy, Outcome, StoredCheckpoint
-from holdfast.table.records import Closure, Hold, Queue, Session, SharedPhase, Waiter
+from holdfast.table.records import Closure, Hold, Queue, Session, SharedHoldGroup, Waiter
 
 OutcomeList = list[tuple[Origin, Outcome]]
 
 
 @dataclass(slots=True, eq=False)
-class Totals:
+class LifetimeEventCounters:
     """Event counters since the cluster was created, for metrics."""
 
     grants: int = 0
@@ -96,7 +96,7 @@ class State:
         self.effort = 0  # records that the current operation has visited without pausing
         self.sessions: dict[str, Session] = {}
         self.holds: dict[int, Hold] = {}
-        self.occupants: dict[str, Hold | SharedPhase | Closure] = {}
+        self.occupants: dict[str, Hold | SharedHoldGroup | Closure] = {}
         self.closures: dict[str, Closure] = {}
         # The remaining done keys of each completed hold, by token.
         self.done: dict[int, tuple[Closure, ...]] = {}
@@ -106,9 +106,9 @@ class State:
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}
         self.deadlines = DeadlineHeap(self.sessions, self.waiters, self.closures)
-        self.history = History(limits)
+        self.history = HoldAndSessionEndHistory(limits)
         self.origins = OriginDeduplicator()
-        self.totals = Totals()
+        self.totals = LifetimeEventCounters()
         self.event_log = EventLog(limits.trail_blocks_max, limits.trail_bytes_max)
         count = len(limits.quotas)
         self.tally = UsageCounts(

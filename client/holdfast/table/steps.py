@@ -38,7 +38,7 @@ def run_all_steps(steps: Steps | None) -> None:
             pass
 
 
-def steps_for_spent_effort(state: State) -> Steps:
+def empty_steps_for_work_done(state: State) -> Steps:
     """Return empty steps in proportion to the work just done without pausing, so that a caller that counts steps can pause."""
     pieces, state.effort = state.effort // RECORDS_VISITED_PER_STEP, 0
     return repeat(None, pieces)

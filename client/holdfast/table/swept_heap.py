@@ -22,10 +22,10 @@ SWEEP_BATCH_SIZE: Final = 64
 Item = TypeVar("Item", bound="tuple[Any, ...]")
 
 
-class SweptHeap(Generic[Item]):
+class LazyDeletionHeap(Generic[Item]):
     """A min-heap with lazy deletion and incremental removal of stale items.
 
-    Hot paths may `heappush` directly onto `items`, and can skip `sweep` while `is_swept`. `aside` is the heap being swept.
+    Hot paths may `heappush` directly onto `items`, and can skip `sweep` while `needs_no_sweep`. `aside` is the heap being swept.
     """
 
     __slots__ = ("aside", "due", "items")
@@ -59,14 +59,14 @@ class SweptHeap(Generic[Item]):
         items, aside = self.items, self.aside
         return heappop(aside if aside and (not items or aside[0] < items[0]) else items)
 
-    def is_swept(self, living: int) -> bool:
+    def needs_no_sweep(self, living: int) -> bool:
         """Return whether the heap needs no sweeping, given at most `living` current items."""
         return not self.aside and len(self.items) <= 2 * living + STALE_ITEMS_SLACK
 
     def sweep(self, living: Callable[[list[Item]], list[Item]], count: int) -> None:
         """Examine `count` more items, in batches, and keep only those that the filter `living` returns.
 
-        Call this after each change until `is_swept`. `count` must be at least three times the items pushed since the last call.
+        Call after each change until `needs_no_sweep`. `count` must be at least three times the items pushed since the last call.
         """
         if not self.aside:
             self.items, self.aside = [], self.items

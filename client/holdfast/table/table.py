@@ -6,7 +6,7 @@ for several keys cannot deadlock among themselves, and none overtakes another: a
 for it.
 
 After an exclusive grant its keys are held, and no other waiter can be granted. After a shared one the next head may join, so
-`promote_waiters` continues with that. Numbers in a queue only rise, so grants are made in the order of the log.
+`grant_unblocked_waiters` continues with that. Numbers in a queue only rise, so grants are made in the order of the log.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any
 
 from holdfast import wire
 from holdfast.table import attempts, quotas
-from holdfast.table.checkpoints import keep_checkpoint
-from holdfast.table.closed_views import view_of_unclean_key
-from holdfast.table.endings import has_failed, record_hold_end
+from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
+from holdfast.table.closed_views import in_doubt_view_of_unclean_key
+from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import Acquire, Origin, ReleaseOutcome, Terms
 from holdfast.table.outcomes import (
@@ -32,8 +32,15 @@ from holdfast.table.outcomes import (
     Refused,
     StoredCheckpoint,
 )
-from holdfast.table.records import Closure, Hold, Session, SharedPhase, Waiter, granted_request
-from holdfast.table.refusals import closed, limit_reached
+from holdfast.table.records import (
+    Closure,
+    Hold,
+    Session,
+    SharedHoldGroup,
+    Waiter,
+    build_stored_grant,
+)
+from holdfast.table.refusals import closed_key_refusal, limit_reached
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 
@@ -45,16 +52,20 @@ def are_keys_available(state: State, keys: tuple[str, ...], terms: Terms) -> boo
         if key in queues:
             return False
         occupant = occupants.get(key)
-        if occupant is not None and not is_joinable(occupant, terms):
+        if occupant is not None and not can_share_or_recover_key(occupant, terms):
             return False
     return True
 
 
-def is_joinable(occupant: Hold | SharedPhase | Closure, terms: Terms) -> bool:
+def can_share_or_recover_key(occupant: Hold | SharedHoldGroup | Closure, terms: Terms) -> bool:
     """Return whether a key that is not free admits the request: as one more shared hold, or to recover an attempt."""
     if type(occupant) is Closure:
-        return attempts.may_recover(occupant, terms)
-    if type(occupant) is not SharedPhase or terms.mode != "shared" or occupant.limit != terms.limit:
+        return attempts.may_take_over_in_doubt_key(occupant, terms)
+    if (
+        type(occupant) is not SharedHoldGroup
+        or terms.mode != "shared"
+        or occupant.limit != terms.limit
+    ):
         return False
     return occupant.limit is None or len(occupant.holds) < occupant.limit
 
@@ -64,7 +75,7 @@ def holds_on(state: State, key: str) -> Collection[Hold]:
     occupant = state.occupants.get(key)
     if type(occupant) is Hold:
         return (occupant,)
-    return occupant.holds.values() if type(occupant) is SharedPhase else ()
+    return occupant.holds.values() if type(occupant) is SharedHoldGroup else ()
 
 
 def list_holders(
@@ -103,11 +114,11 @@ def remaining_lease_ms(state: State, session: Session) -> int:
     return max(0, session.deadline_ms - state.cluster_time_ms)
 
 
-def current_semaphore_limit(state: State, key: str) -> tuple[bool, int | None]:
+def key_use_and_semaphore_limit(state: State, key: str) -> tuple[bool, int | None]:
     """Return whether a key is held or waited for, and the semaphore limit that its current users gave."""
     occupant = state.occupants.get(key)
     if occupant is not None and type(occupant) is not Closure:
-        return True, occupant.limit if type(occupant) is SharedPhase else None
+        return True, occupant.limit if type(occupant) is SharedHoldGroup else None
     queue = state.queues.get(key)
     if queue is None:
         return False, None
@@ -117,7 +128,7 @@ def current_semaphore_limit(state: State, key: str) -> tuple[bool, int | None]:
 # --- tokens and holds -------------------------------------------------------------------------------------------------
 
 
-def check_token_available(state: State) -> Refused | None:
+def check_tokens_not_exhausted(state: State) -> Refused | None:
     """Return a refusal if the fencing tokens of this incarnation are exhausted, or None."""
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
         return limit_reached("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
@@ -136,7 +147,7 @@ def grant(
     now_ms = state.cluster_time_ms
     if session.deadline_ms is None:
         session.deadline_ms = now_ms + session.ttl_ms
-        state.deadlines.add_session(session)
+        state.deadlines.schedule_session_expiry(session)
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
     recovering = None
@@ -176,14 +187,14 @@ def fence_of(state: State, hold: Hold) -> int | tuple[int, ...] | None:
         return hold.token
     if hold.terms.limit is not None:
         return None
-    fences = fences_of(state, hold)
+    fences = shared_hold_fences_per_key(state, hold)
     return fences[0] if len(fences) == 1 else fences
 
 
-def fences_of(state: State, hold: Hold) -> tuple[int, ...]:
+def shared_hold_fences_per_key(state: State, hold: Hold) -> tuple[int, ...]:
     """Return, for each key of a shared hold, the token of the hold that began the sharing."""
     phases = [state.occupants[key] for key in hold.keys]
-    return tuple([phase.fence for phase in phases if type(phase) is SharedPhase])
+    return tuple([phase.fence for phase in phases if type(phase) is SharedHoldGroup])
 
 
 def index_hold(state: State, session: Session, hold: Hold) -> None:
@@ -203,13 +214,13 @@ def index_hold(state: State, session: Session, hold: Hold) -> None:
     else:
         for key in hold.keys:
             phase = occupants.get(key)
-            if type(phase) is not SharedPhase:
-                phase = occupants[key] = SharedPhase(token, hold.terms.limit)
+            if type(phase) is not SharedHoldGroup:
+                phase = occupants[key] = SharedHoldGroup(token, hold.terms.limit)
             phase.holds[token] = hold
     if hold.terms.attempt is not None:
         state.tally.attempts_held += 1
     if state.limits.quotas:
-        quotas.count_hold(state, hold, 1)
+        quotas.adjust_hold_usage(state, hold, 1)
 
 
 def end_hold(
@@ -241,21 +252,21 @@ def end_hold(
     occupants = state.occupants
     for key in keys:
         occupant = occupants[key]
-        if type(occupant) is SharedPhase:
+        if type(occupant) is SharedHoldGroup:
             del occupant.holds[token]
             if occupant.holds:
                 continue
         del occupants[key]
     if state.limits.quotas:
-        quotas.count_hold(state, hold, -1)
+        quotas.adjust_hold_usage(state, hold, -1)
     if terms.attempt is not None:
         state.tally.attempts_held -= 1
     hold.ended = ended
     if ended in UNCLEAN:
-        _count_unclean(state, ended)
+        _count_expired_or_forced_hold(state, ended)
     else:
         state.totals.releases += 1
-    failed = has_failed(hold, ended, outcome)
+    failed = has_holder_abandoned_work(hold, ended, outcome)
     record_hold_end(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
     if failed:
         attribution = (None, wire.REASON_FAILED)
@@ -277,7 +288,7 @@ def end_hold(
     state.event_log.append(record + attribution if attribution else record, len(keys))
 
 
-def _count_unclean(state: State, ended: Ended) -> None:
+def _count_expired_or_forced_hold(state: State, ended: Ended) -> None:
     if ended == "expired":
         state.totals.expired_holds += 1
     else:
@@ -324,11 +335,11 @@ def index_waiter(state: State, session: Session, waiter: Waiter) -> int:
     if len(waiter.keys) > 1:
         state.tally.waiters_of_several += 1
     if state.limits.quotas:
-        quotas.count_waiter(state, waiter, 1)
+        quotas.adjust_waiter_usage(state, waiter, 1)
     if session.waiters is None:
         session.waiters = {}
     session.waiters[waiter.number] = waiter
-    state.deadlines.add_wait(waiter)
+    state.deadlines.schedule_waiter_timeout(waiter)
     return position
 
 
@@ -345,13 +356,13 @@ def dequeue(state: State, waiter: Waiter) -> None:
     if len(waiter.keys) > 1:
         state.tally.waiters_of_several -= 1
     if state.limits.quotas:
-        quotas.count_waiter(state, waiter, -1)
+        quotas.adjust_waiter_usage(state, waiter, -1)
     waiters = state.sessions[waiter.session].waiters
     if waiters is not None:
         del waiters[waiter.number]
 
 
-def longest_queue(state: State, keys: tuple[str, ...]) -> int:
+def longest_queue_length(state: State, keys: tuple[str, ...]) -> int:
     """Return the length of the longest wait queue among `keys`."""
     return max([len(state.queues.get(key, ())) for key in keys], default=0)
 
@@ -375,53 +386,53 @@ def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: OutcomeLi
     out.append((waiter.attachment, refusal))
 
 
-def promote_waiters(state: State, keys: Collection[str], out: OutcomeList) -> Steps | None:
+def grant_unblocked_waiters(state: State, keys: Collection[str], out: OutcomeList) -> Steps | None:
     """Grant, in log order, the waiters of `keys` that are no longer blocked."""
-    return run_first_steps(_promotion_steps(state, keys, out)) if state.queues else None
+    return run_first_steps(_grant_waiters_in_steps(state, keys, out)) if state.queues else None
 
 
-def _promotion_steps(state: State, keys: Collection[str], out: OutcomeList) -> Steps:
+def _grant_waiters_in_steps(state: State, keys: Collection[str], out: OutcomeList) -> Steps:
     heads: list[int] = []
     if len(keys) < STEPS_BEFORE_PAUSE:
-        _push_heads(state, keys, heads)
+        _push_first_waiters_to_heap(state, keys, heads)
     else:
         for each in keys:
-            _push_heads(state, (each,), heads)
+            _push_first_waiters_to_heap(state, (each,), heads)
             yield
     while heads:
         yield
         waiter = state.waiters.get(heappop(heads))
-        if waiter is None or not _is_grantable(state, waiter) or check_token_available(state):
+        if waiter is None or not _is_grantable(state, waiter) or check_tokens_not_exhausted(state):
             continue  # if tokens are exhausted, the waiter times out
-        refusal = check_grant(state, waiter.keys, waiter.terms)
+        refusal = check_options_allow_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
         else:
             grant_waiter(state, waiter, out)
             if waiter.terms.mode == "exclusive":
                 continue
-        _push_heads(state, waiter.keys, heads)
+        _push_first_waiters_to_heap(state, waiter.keys, heads)
 
 
-def _push_heads(state: State, keys: Iterable[str], heads: list[int]) -> None:
+def _push_first_waiters_to_heap(state: State, keys: Iterable[str], heads: list[int]) -> None:
     for key in keys:
         queue = state.queues.get(key)
         if queue is not None:
             heappush(heads, next(iter(queue)))
 
 
-def check_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
+def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
     """Return why the terms of a request forbid its grant although its keys are open, or None."""
     if terms.attempt is not None:
-        return attempts.check_reservation(state, terms.attempt)
+        return attempts.check_room_for_attempt_result(state, terms.attempt)
     if terms.require_clean and (key := find_unclean_key(state, keys)) is not None:
-        return closed(view_of_unclean_key(state, key))
+        return closed_key_refusal(in_doubt_view_of_unclean_key(state, key))
     return None
 
 
 def find_unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
     """Return the first of `keys` whose last hold ended uncleanly, or None."""
-    return next((key for key in keys if state.history.is_unclean(key)), None)
+    return next((key for key in keys if state.history.has_unresolved_unclean_end(key)), None)
 
 
 def _is_grantable(state: State, waiter: Waiter) -> bool:
@@ -435,7 +446,7 @@ def _is_grantable(state: State, waiter: Waiter) -> bool:
     number = waiter.number
     for key in waiter.keys:
         occupant = state.occupants.get(key)
-        if occupant is not None and not is_joinable(occupant, waiter.terms):
+        if occupant is not None and not can_share_or_recover_key(occupant, waiter.terms):
             return False
         if next(iter(state.queues[key])) != number:
             return False
@@ -451,7 +462,7 @@ def grant_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
     if waiter.request_id is not None and session.requests is not None:
         by_id = session.requests.by_id
         fingerprint = by_id[waiter.request_id].fingerprint
-        by_id[waiter.request_id] = granted_request(fingerprint, hold, granted)
+        by_id[waiter.request_id] = build_stored_grant(fingerprint, hold, granted)
     out.append((waiter.attachment, granted))
 
 
@@ -460,30 +471,30 @@ def grant_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
 
 def close_key(state: State, closure: Closure, changed: dict[str, None], out: OutcomeList) -> Steps:
     """Close a key and refuse the waiters that cannot get it. Add their keys to `changed`, for the caller to promote."""
-    index_closure(state, closure)
+    register_closed_key(state, closure)
     if closure.by == "in_doubt":
-        keep_checkpoint(state, closure.key, evictable=False)
+        keep_checkpoint_for_next_holder(state, closure.key, evictable=False)
     if closure.by != "delay":
-        yield from refuse_waiters_of(state, closure, changed, out)
+        yield from refuse_waiters_of_closed_key(state, closure, changed, out)
 
 
-def refuse_waiters_of(
+def refuse_waiters_of_closed_key(
     state: State, closure: Closure, changed: dict[str, None], out: OutcomeList
 ) -> Steps:
     """Refuse the waiters of a closed key, except those that may recover it, and add their keys to `changed`."""
     for waiter in list(state.queues.get(closure.key, {}).values()):
-        refusal = attempts.check_closure(state, closure, waiter.terms)
+        refusal = attempts.check_closed_key_refusal(state, closure, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
             changed.update(dict.fromkeys(waiter.keys))
         yield
 
 
-def index_closure(state: State, closure: Closure) -> None:
+def register_closed_key(state: State, closure: Closure) -> None:
     """Record a key as closed, and update the deadlines and usage counts."""
     state.occupants[closure.key] = closure
     state.closures[closure.key] = closure
-    state.deadlines.add_closure(closure)
+    state.deadlines.schedule_key_reopening(closure)
     state.tally.closed[closure.by] += 1
     if closure.result is not None:
         state.tally.done_bytes += len(closure.result.encode())

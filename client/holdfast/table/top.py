@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from holdfast.table.deadlocks import blocking_holds
 from holdfast.table.records import Hold, Queue, Session, Waiter
-from holdfast.table.scanning import is_in_use
+from holdfast.table.scanning import is_key_held_or_awaited
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
@@ -28,7 +28,7 @@ CHAIN_LINKS_MAX: Final = 20
 _Record = Hold | Waiter | Session
 
 
-class _Search:
+class _IncrementalTopSearch:
     """An incremental search for the first `limit` distinct keys or session ids, at most `per_step` records at a time."""
 
     def __init__(self, limit: int, per_step: int) -> None:
@@ -43,13 +43,15 @@ class _Search:
         if state is not self._state:
             self._state, self.found = state, {}
             # Most searches end here, without a copy of the records.
-            if self._collect_names(state, islice(self._records(state), self._per_step)):
+            if self._collect_keys_or_session_ids(
+                state, islice(self._records(state), self._per_step)
+            ):
                 return True
             self._rest = iter(list(self._records(state)))
             return False
-        return self._collect_names(state, islice(self._rest, self._per_step))
+        return self._collect_keys_or_session_ids(state, islice(self._rest, self._per_step))
 
-    def _collect_names(self, state: State, records: Iterator[_Record]) -> bool:
+    def _collect_keys_or_session_ids(self, state: State, records: Iterator[_Record]) -> bool:
         visited = 0
         for record in records:
             visited += 1
@@ -65,7 +67,7 @@ class _Search:
         raise NotImplementedError
 
 
-class TopKeys(_Search):
+class TopKeysSearch(_IncrementalTopSearch):
     """An incremental search for the most contended or longest-held keys under `prefixes`.
 
     `by="waiters"` ranks by queue length and then by hold age; `by="held"` ranks by hold age alone.
@@ -83,17 +85,19 @@ class TopKeys(_Search):
 
     def step(self, state: State) -> bool:
         """Advance the search and return whether `keys` is complete."""
-        if self._by == "waiters" and not self._has_ranked_queues(state):
+        if self._by == "waiters" and not self._rank_next_queue_batch(state):
             return False
         if not super().step(state):
             return False
         keys = (key for *_, key in self._longest)
         # Some may have been released since the first step.
-        present = dict.fromkeys(key for key in chain(keys, self.found) if is_in_use(state, key))
+        present = dict.fromkeys(
+            key for key in chain(keys, self.found) if is_key_held_or_awaited(state, key)
+        )
         self.keys = list(present)[: self._limit]
         return True
 
-    def _has_ranked_queues(self, state: State) -> bool:
+    def _rank_next_queue_batch(self, state: State) -> bool:
         if self._queues is None:
             self._queues = list(state.queues.items())
         batch = self._queues[-self._per_step :]
@@ -115,7 +119,7 @@ class TopKeys(_Search):
         return (key for key in record.keys if key.startswith(self._prefixes))
 
 
-class TopSessions(_Search):
+class TopSessionsSearch(_IncrementalTopSearch):
     """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest."""
 
     def __init__(
@@ -134,7 +138,7 @@ class TopSessions(_Search):
             yield name
 
 
-def owner_of(session: Session) -> str | None:
+def resolve_session_owner(session: Session) -> str | None:
     """Return the owner of a session, falling back to the first owner named by its holds or waiters."""
     if session.owner:
         return session.owner
@@ -151,7 +155,7 @@ class HolderWaitLink(NamedTuple):
     waiter: Waiter | None
 
 
-def wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
+def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
     """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
 
     The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
@@ -164,7 +168,7 @@ def wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
         if hold.token in seen:
             return links, True
         seen.add(hold.token)
-        waiter = find_holders_waiter(state, hold)
+        waiter = find_queued_request_of_holder(state, hold)
         links.append(HolderWaitLink(key, hold, waiter))
         if waiter is None:
             break
@@ -172,7 +176,7 @@ def wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
     return links, False
 
 
-def find_holders_waiter(state: State, hold: Hold) -> Waiter | None:
+def find_queued_request_of_holder(state: State, hold: Hold) -> Waiter | None:
     """Return the queued request of the task that owns `hold`, or None."""
     for waiter in (state.sessions[hold.session].waiters or {}).values():
         if None in (hold.context, waiter.context) or hold.context == waiter.context:

@@ -55,7 +55,9 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
         return bad_request(
             "settled", f"settled must be 0 to {wire.INTEGER_MAX}, not {operation.settled}"
         )
-    if operation.terms is not DEFAULT_TERMS and (refusal := _check_terms(operation.terms, keys[0])):
+    if operation.terms is not DEFAULT_TERMS and (
+        refusal := _check_lock_options(operation.terms, keys[0])
+    ):
         return refusal
     if (owner := operation.owner) is not None and (
         refusal := _check_text("owner", owner, wire.OWNER_BYTES_MAX)
@@ -69,7 +71,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     return _check_text("context", context, wire.CONTEXT_BYTES_MAX)
 
 
-def _check_terms(terms: Terms, first_key: str) -> Refused | None:
+def _check_lock_options(terms: Terms, first_key: str) -> Refused | None:
     if (attempt := terms.attempt) is not None:
         if attempt.key != first_key or not attempt.digest or terms != Terms(attempt=attempt):
             return bad_request(
@@ -94,12 +96,14 @@ def _check_terms(terms: Terms, first_key: str) -> Refused | None:
     return None
 
 
-def check_complete(operation: operations.Complete | operations.ResolveDone) -> Refused | None:
+def check_result_and_retention(
+    operation: operations.Complete | operations.ResolveDone,
+) -> Refused | None:
     """Return a refusal if a result or its retention time is invalid, or None."""
     if not wire.RETAIN_MS_MIN <= operation.retain_ms <= wire.RETAIN_MS_MAX:
         bounds = f"{wire.RETAIN_MS_MIN} to {wire.RETAIN_MS_MAX} ms"
         return bad_request("retain_ms", f"retain_ms must be {bounds}, not {operation.retain_ms}")
-    return _check_value("result", operation.result, wire.RESULT_BYTES_MAX)
+    return _check_result_or_checkpoint_text("result", operation.result, wire.RESULT_BYTES_MAX)
 
 
 def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
@@ -107,7 +111,7 @@ def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
     number = operation.number
     if number is not None and not 1 <= number <= wire.INTEGER_MAX:
         return bad_request("number", f"number must be 1 to {wire.INTEGER_MAX}, not {number}")
-    return _check_value("value", operation.value, wire.CHECKPOINT_BYTES_MAX)
+    return _check_result_or_checkpoint_text("value", operation.value, wire.CHECKPOINT_BYTES_MAX)
 
 
 def check_operator_request(
@@ -143,7 +147,7 @@ def check_key(key: str) -> Refused | None:
     return None
 
 
-def check_new_session(session: str) -> Refused | None:
+def check_new_session_id(session: str) -> Refused | None:
     """Return a refusal if the id for a new session is invalid, or None."""
     if not 0 < len(session) <= wire.SESSION_ID_CHARS_MAX:
         return bad_request(
@@ -172,7 +176,7 @@ def _check_text(field: str, text: str | None, bytes_max: int) -> Refused | None:
     return None
 
 
-def _check_value(field: str, text: str, bytes_max: int) -> Refused | None:
+def _check_result_or_checkpoint_text(field: str, text: str, bytes_max: int) -> Refused | None:
     """Return a refusal if a result or checkpoint is too long or not valid UTF-8. Control characters are allowed."""
     try:
         size = len(text.encode())

@@ -9,5 +9,5 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class Value(Struct, frozen=True, gc=False):
+class ImmutableRecord(Struct, frozen=True, gc=False):
     """An immutable record, compared and hashed by its fields. Subclasses repeat `frozen` for the type checker."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from holdfast.table.closed_views import closed_view
+from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.deadlocks import blocking_holds
 from holdfast.table.outcomes import Blocker, Durations, Explanation, LockView, WaiterView
 from holdfast.table.records import Queue, Waiter
@@ -35,7 +35,7 @@ def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
         key,
         found,
         tuple(waiters),
-        None if closure is None else closed_view(state, closure),
+        None if closure is None else build_closed_key_view(state, closure),
         state.checkpoints.get(key),
         state.history.previous.get(key),
         more,
@@ -70,14 +70,14 @@ def explain_key(state: State, key: str, shown_max: int | None) -> Explanation:
             held.append(record.held_ms or 0)
     return Explanation(
         lock_view(state, key, shown_max),
-        tuple([_blockers(state, waiter) for waiter in waiters]),
-        _durations(waited),
-        _durations(held),
+        tuple([_list_waiter_blockers(state, waiter) for waiter in waiters]),
+        _summarize_durations(waited),
+        _summarize_durations(held),
         since,
     )
 
 
-def _blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
+def _list_waiter_blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
     return tuple(
         [
             Blocker(key, hold.token, hold.session, hold.owner, hold.context)
@@ -86,7 +86,7 @@ def _blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
     )
 
 
-def _durations(values: list[int]) -> Durations:
+def _summarize_durations(values: list[int]) -> Durations:
     if not values:
         return Durations(0, 0, 0)
     values.sort()

@@ -21,7 +21,7 @@ START_SECONDS: Final = 1000.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Alarm:
+class _VirtualTimer:
     instant: float
     clock: VirtualClock
     loop: asyncio.AbstractEventLoop
@@ -34,7 +34,7 @@ class VirtualTime:
     def __init__(self) -> None:
         self._now = START_SECONDS
         self._mutex = threading.Lock()
-        self._alarms: dict[int, _Alarm] = {}
+        self._alarms: dict[int, _VirtualTimer] = {}
         self._numbers = itertools.count()
 
     def now(self) -> float:
@@ -70,7 +70,7 @@ class VirtualTime:
         with self._mutex:
             return {each.loop for each in self._alarms.values()}
 
-    def _add_alarm(self, alarm: _Alarm) -> int | None:
+    def _add_alarm(self, alarm: _VirtualTimer) -> int | None:
         """Register an alarm and return its id, or None if it is already due."""
         with self._mutex:
             if alarm.instant <= self._now and not alarm.clock.is_still:
@@ -136,7 +136,7 @@ class VirtualClock:
             if not woken.done():
                 woken.set_result(None)
 
-        number = self._time._add_alarm(_Alarm(instant, self, loop, fire))
+        number = self._time._add_alarm(_VirtualTimer(instant, self, loop, fire))
         if number is None:
             return
         try:
@@ -162,7 +162,7 @@ class VirtualClock:
                     block.reschedule(loop.time())
 
             instant = self._time.now() + max(seconds, 0.0)
-            number = self._time._add_alarm(_Alarm(instant, self, loop, fire))
+            number = self._time._add_alarm(_VirtualTimer(instant, self, loop, fire))
             if number is None:
                 fire()
             try:

@@ -79,7 +79,7 @@ class Cluster:
         """
         settings = _build_settings(ttl, owner, timeout, on_at_risk, on_lost)
         link = LinkState(VirtualClock(self._time), losses=self._losses)
-        client = AsyncClient(settings, self._build_ports(link))
+        client = AsyncClient(settings, self._build_client_dependencies(link))
         self._link_states[client] = link
         return client
 
@@ -107,7 +107,7 @@ class Cluster:
         hooks = wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost)
         settings = _build_settings(ttl, owner, timeout, *hooks)
         link = LinkState(VirtualClock(self._time), losses=self._losses)
-        client = Client(settings, lambda: self._build_ports(link))
+        client = Client(settings, lambda: self._build_client_dependencies(link))
         self._link_states[client] = link
         return client
 
@@ -135,7 +135,7 @@ class Cluster:
             ValueError: `seconds` is negative.
         """
         await self.settle()
-        for instant in self._timer_steps(seconds):
+        for instant in self._iter_timer_due_times(seconds):
             self._time.move_to(instant)
             await self.settle()
 
@@ -148,10 +148,10 @@ class Cluster:
         Raises:
             ValueError: `seconds` is negative.
         """
-        self._settle_other_loops(None)
-        for instant in self._timer_steps(seconds):
+        self._run_ready_tasks_on_other_loops(None)
+        for instant in self._iter_timer_due_times(seconds):
             self._time.move_to(instant)
-            self._settle_other_loops(None)
+            self._run_ready_tasks_on_other_loops(None)
 
     async def run(self, work: Awaitable[T], *, limit: float = RUN_SECONDS_MAX) -> T:
         """Await `work`, advancing the virtual time whenever all tasks are blocked.
@@ -187,7 +187,7 @@ class Cluster:
         own = asyncio.get_running_loop()
         await _run_ready_tasks()
         if any(loop is not own for loop in self._time.loops()):
-            await asyncio.to_thread(self._settle_other_loops, own)
+            await asyncio.to_thread(self._run_ready_tasks_on_other_loops, own)
             await _run_ready_tasks()
 
     # -- faults
@@ -250,7 +250,7 @@ class Cluster:
         Raises:
             ValueError: The call or the client is unknown.
         """
-        self._schedule_loss(client, call, "reply", times)
+        self._schedule_message_drop(client, call, "reply", times)
 
     def lose_request(
         self, client: AsyncClient | Client | None = None, call: CallName = "acquire", times: int = 1
@@ -265,7 +265,7 @@ class Cluster:
         Raises:
             ValueError: The call or the client is unknown.
         """
-        self._schedule_loss(client, call, "request", times)
+        self._schedule_message_drop(client, call, "request", times)
 
     def mend(self) -> None:
         """Clear all faults: heal partitions, resume clients and cancel scheduled message losses."""
@@ -333,7 +333,7 @@ class Cluster:
 
     # -- helpers
 
-    def _build_ports(self, link: LinkState) -> Ports:
+    def _build_client_dependencies(self, link: LinkState) -> Ports:
         number = next(self._numbers)
         ids = itertools.count(1)
         return Ports(
@@ -355,7 +355,7 @@ class Cluster:
             )
         return link
 
-    def _schedule_loss(
+    def _schedule_message_drop(
         self,
         client: AsyncClient | Client | None,
         call: CallName,
@@ -367,7 +367,7 @@ class Cluster:
         link = None if client is None else self._link_state_of(client)
         self._losses += [ScheduledLoss(REQUEST_TYPES[call], direction, link)] * times
 
-    def _timer_steps(self, seconds: float) -> Iterable[float]:
+    def _iter_timer_due_times(self, seconds: float) -> Iterable[float]:
         """Yield the time of each timer within `seconds`, then the end time.
 
         Timers are looked up lazily, because the tasks of one step may set new ones.
@@ -385,7 +385,7 @@ class Cluster:
             f"more than {TIMER_STEPS_MAX} timers fired in {seconds:g} s; check for a loop with very short sleeps"
         )
 
-    def _settle_other_loops(self, own: asyncio.AbstractEventLoop | None) -> None:
+    def _run_ready_tasks_on_other_loops(self, own: asyncio.AbstractEventLoop | None) -> None:
         for loop in self._time.loops():
             if loop is not own and loop.is_running():
                 asyncio.run_coroutine_threadsafe(_run_ready_tasks(), loop).result(SETTLE_SECONDS)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from holdfast.connection.transport import EventTransport, NoResponse
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import CloseBody, RenewBody
+from holdfast.protocol.requests import CloseSessionBody, RenewBody
 
 if TYPE_CHECKING:
     from holdfast.connection.transport import ByteStream, EventFeed, Response
@@ -27,15 +27,15 @@ CallName = Literal[
 LossDirection = Literal["request", "reply"]
 
 REQUEST_TYPES: Final[dict[CallName, type[Request]]] = {
-    "open": bodies.OpenBody,
+    "open": bodies.OpenSessionBody,
     "renew": RenewBody,
-    "close": CloseBody,
+    "close": CloseSessionBody,
     "acquire": bodies.AcquireBody,
     "release": bodies.ReleaseBody,
     "cancel": bodies.CancelBody,
     "complete": bodies.CompleteBody,
     "checkpoint": bodies.CheckpointBody,
-    "read": bodies.ReadBody,
+    "read": bodies.ReadLocksBody,
 }
 
 
@@ -133,7 +133,7 @@ class FaultInjectingTransport:
         if not has_arrived:
             if not execution.done():  # the cluster continues with it
                 self._in_flight.add(execution)
-                execution.add_done_callback(self._forget)
+                execution.add_done_callback(self._discard_finished_task)
             return await simulate_timeout(endpoint, link, give_up_at)
         response = execution.result()
         if loss == "reply":
@@ -167,7 +167,7 @@ class FaultInjectingTransport:
         if link.is_cut:
             await simulate_timeout(endpoint, link, give_up_at)
 
-    def _forget(self, task: asyncio.Task[Response]) -> None:
+    def _discard_finished_task(self, task: asyncio.Task[Response]) -> None:
         self._in_flight.discard(task)
         if not task.cancelled():
             task.exception()  # retrieve it to avoid asyncio's warning

@@ -11,7 +11,7 @@ import click
 
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import FILE_PATH
-from holdfast.cli.errors import require_extras
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail, print_notice
 
@@ -56,9 +56,9 @@ def print_warnings(warnings: Iterable[str]) -> None:
 
 
 @contextlib.contextmanager
-def handle_server_errors() -> Iterator[None]:
+def exit_on_import_or_config_error() -> Iterator[None]:
     """Exit with a usage error if the server extra is missing or the configuration is invalid."""
-    with require_extras("server"):
+    with explain_missing_extras("server"):
         from holdfast_coordinator.config import ConfigError
 
         try:
@@ -67,7 +67,7 @@ def handle_server_errors() -> Iterator[None]:
             fail(str(error), exit_codes.USAGE)
 
 
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def load_config(path: Path, environ: Mapping[str, str] = os.environ) -> ClusterConfig:
     """Load the cluster configuration from `path`, or exit with a usage error."""
     from holdfast_coordinator.config import load

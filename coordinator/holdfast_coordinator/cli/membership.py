@@ -87,7 +87,7 @@ async def reconcile_members(
             present = membership.members
             _check_address_conflicts(wanted, present)
             surplus = [name for name in present if name not in wanted]
-            step = await _take_next_step(
+            step = await _try_next_membership_change(
                 wanted, present, surplus if removes else [], api, report_progress
             )
             if step is None:
@@ -100,7 +100,7 @@ async def reconcile_members(
             raise MembershipChangeError(f"timed out: {blocker}. Run the command again to resume")
 
 
-async def _take_next_step(
+async def _try_next_membership_change(
     wanted: Mapping[str, NodeAddresses],
     present: Mapping[str, Member],
     surplus: Sequence[str],
@@ -163,7 +163,7 @@ class HttpMembershipApi(PollTimer):
 
     async def fetch_membership(self) -> Membership | None:
         """Return the cluster's members, or None if no node knows a leader."""
-        view = await fetch_leader_view(self._http, self._urls)
+        view = await fetch_leader_cluster_status(self._http, self._urls)
         if view is None:
             return None
         members = {
@@ -192,7 +192,7 @@ class HttpMembershipApi(PollTimer):
         return None
 
 
-async def fetch_leader_view(
+async def fetch_leader_cluster_status(
     http: aiohttp.ClientSession, urls: Sequence[str]
 ) -> dict[str, Any] | None:
     """Fetch `GET /v1/cluster` from the leader, falling back to a node that knows a leader.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from holdfast import wire
 from holdfast.cli.admin_api import open_http_session
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
-from holdfast_coordinator.cli.config_loading import handle_server_errors
+from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -59,7 +59,7 @@ class ReplacementPlan:
     without: frozenset[str] = frozenset()
 
     @property
-    def other_nodes(self) -> list[str]:
+    def surviving_node_names(self) -> list[str]:
         """The names of all nodes except the one being replaced and those known to be down."""
         return [each for each in self.addresses if each != self.node and each not in self.without]
 
@@ -95,24 +95,24 @@ class ReplacementApi(Protocol):
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
 
-async def replace_machine(
+async def run_node_replacement(
     plan: ReplacementPlan, api: ReplacementApi, report_progress: Callable[[str], None]
 ) -> None:
     """Carry out the remaining steps of a node replacement, or raise `UnsafeReplacementError`."""
-    reported = await check_other_nodes(plan, api)
+    reported = await check_surviving_quorum(plan, api)
     if all(
         _is_connected_to_replacement(plan, each) for each in reported.values()
     ) and await _is_replacement_ready(plan, api):
         report_progress(f"{plan.node} has already rejoined the cluster; there is nothing to do")
         return
     await _check_old_node_stopped(plan, api, reported)
-    for name in plan.other_nodes:
+    for name in plan.surviving_node_names:
         if reported[name].epoch == plan.epoch:
             continue
         if (refusal := await api.reload(name)) is not None:
             raise UnsafeReplacementError(f"{name} failed to reload the new address: {refusal}")
         report_progress(f"{name} now connects to {plan.node} at {plan.addresses[plan.node].raft}")
-        await check_other_nodes(plan, api)
+        await check_surviving_quorum(plan, api)
     await _wait_until_started(plan, api, report_progress)
     if await _admit_replacement(plan, api):
         report_progress(f"{plan.node} is admitted")
@@ -120,12 +120,14 @@ async def replace_machine(
     report_progress(f"{plan.node} has caught up and counts towards the quorum again")
 
 
-async def check_other_nodes(plan: ReplacementPlan, api: ReplacementApi) -> dict[str, NodeStatus]:
+async def check_surviving_quorum(
+    plan: ReplacementPlan, api: ReplacementApi
+) -> dict[str, NodeStatus]:
     """Check that the surviving nodes form a healthy quorum, and return their statuses.
 
     Raises `UnsafeReplacementError` otherwise.
     """
-    others = plan.other_nodes
+    others = plan.surviving_node_names
     majority = len(plan.addresses) // 2 + 1
     if len(others) < majority:
         raise UnsafeReplacementError(
@@ -252,9 +254,9 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
     request.
     """
     while True:
-        await check_other_nodes(plan, api)
+        await check_surviving_quorum(plan, api)
         refusals = []
-        for name in plan.other_nodes:
+        for name in plan.surviving_node_names:
             if (refusal := await api.admit(name, plan.node)) is None:
                 return True
             refusals.append(refusal)
@@ -367,12 +369,12 @@ async def replace_over_http(
 ) -> None:
     """Replace a node of a running cluster, or raise `UnsafeReplacementError`."""
     async with open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
-        await replace_machine(
+        await run_node_replacement(
             plan, HttpReplacementApi(http, plan.addresses, wait_seconds), report_progress
         )
 
 
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def plan_replacement(config: ClusterConfig, node: str, without: frozenset[str]) -> ReplacementPlan:
     """Build the plan for moving `node` to its address in `config`, or exit if a node name is unknown."""
     for name in (node, *without):

@@ -140,7 +140,7 @@ class Supervisor:
         try:
             async with asyncio.TaskGroup() as keepers:
                 for node in self._nodes:
-                    keepers.create_task(self._keep_running(node))
+                    keepers.create_task(self._run_node_with_restarts(node))
         finally:
             reminder.cancel()
         if not self._stop.is_set():  # restarts are disabled and every node has died
@@ -154,7 +154,7 @@ class Supervisor:
         if missing:
             self._report(SupervisorEvent("waiting", nodes=missing))
 
-    async def _keep_running(self, node: str) -> None:
+    async def _run_node_with_restarts(self, node: str) -> None:
         pause = RESTART_SECONDS_MIN
         while not self._stop.is_set():
             started_at = self._launcher.now()

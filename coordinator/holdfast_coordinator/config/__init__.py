@@ -39,10 +39,10 @@ from holdfast_coordinator.config.types import (
     ConfigError,
     HttpLimits,
     NodeConfig,
+    RaftTiming,
     Secret,
     SnapshotThresholds,
     TenantRateLimit,
-    Timing,
     TlsSettings,
     check_name,
     check_range,
@@ -58,10 +58,10 @@ __all__ = [
     "ConfigError",
     "HttpLimits",
     "NodeConfig",
+    "RaftTiming",
     "Secret",
     "SnapshotThresholds",
     "TenantRateLimit",
-    "Timing",
     "TlsSettings",
     "load",
     "parse_address",
@@ -85,7 +85,7 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     http_tls: HttpTlsSection | None = None
     access: AccessSettings | None = None
     insecure: str | None = None
-    timing: Timing = Timing()
+    timing: RaftTiming = RaftTiming()
     snapshots: SnapshotThresholds = SnapshotThresholds()
     limits: dict[str, Any] = {}
     quotas: list[QuotaSection] = []
@@ -128,9 +128,9 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
     secret, secret_warnings = load_secret(path, raw.secret, raw.secret_file, environ)
     warnings += secret_warnings
     access_rules = _validate_access(path, raw)
-    insecure = exposure.is_insecure(path, raw.insecure)
+    insecure = exposure.parse_insecure_setting(path, raw.insecure)
     if not insecure:
-        exposure.require_loopback(
+        exposure.require_loopback_or_auth(
             path, nodes, secret=secret is not None, access=access_rules is not None
         )
     warnings += config_nodes.topology_warnings(nodes)

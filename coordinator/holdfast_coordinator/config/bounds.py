@@ -15,8 +15,8 @@ from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,
     HttpLimits,
+    RaftTiming,
     SnapshotThresholds,
-    Timing,
     check_range,
     did_you_mean,
 )
@@ -40,9 +40,9 @@ SNAPSHOTS_MAX: Final = 1_000_000
 """Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
 
 
-def validate_timing(path: Path, raw: Timing) -> Timing:
+def validate_timing(path: Path, raw: RaftTiming) -> RaftTiming:
     """Validate the heartbeat interval and the election timeouts, or raise `ConfigError`."""
-    for name in Timing.__struct_fields__:
+    for name in RaftTiming.__struct_fields__:
         value = getattr(raw, name)
         check_range(path, f"$.timing.{name}", value, HEARTBEAT_MS_MIN, TIMING_MS_MAX, " ms")
     if raw.election_ms_min <= ELECTION_PER_HEARTBEAT_MIN * raw.heartbeat_ms:
@@ -90,7 +90,7 @@ def validate_limits(path: Path, raw: dict[str, Any]) -> tuple[Limits, HttpLimits
                 path,
                 where,
                 f"{values.format_value(where, value)} is not a whole number"
-                + values.integer_hint(where, value),
+                + values.suggest_integer_spelling(where, value),
             )
         check_range(path, where, value, 1, wire.INTEGER_MAX)
     machine = {name: value for name, value in raw.items() if name in machine_names}

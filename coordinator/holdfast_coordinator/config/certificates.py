@@ -121,7 +121,7 @@ def describe_verification_error(error: ssl.SSLCertVerificationError) -> str:
 def certificate_warnings(files: CertificateFiles) -> list[str]:
     """Return warnings about key permissions and strict verification, for files that loaded successfully."""
     authorities = [read_pem("ca", files.ca)]
-    return key_warnings(files.key) + strict_verification_warnings(
+    return key_permission_warnings(files.key) + strict_verification_warnings(
         files.certificate, files.key, authorities
     )
 
@@ -139,10 +139,10 @@ def strict_verification_warnings(
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
     for text in authorities:
         dialer.load_verify_locations(cadata=text)
-    if _verification_error(dialer, acceptor) is not None:
+    if _probe_handshake_error(dialer, acceptor) is not None:
         return []  # signed by another CA
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
-    reason = _verification_error(dialer, acceptor)
+    reason = _probe_handshake_error(dialer, acceptor)
     if reason is None:
         return []
     return [
@@ -151,7 +151,7 @@ def strict_verification_warnings(
     ]
 
 
-def _verification_error(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
+def _probe_handshake_error(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str | None:
     """Return why the TLS client rejects the server's certificate, or None if the handshake succeeds."""
     try:
         handshake_in_memory(dialer, acceptor)
@@ -160,7 +160,7 @@ def _verification_error(dialer: ssl.SSLContext, acceptor: ssl.SSLContext) -> str
     return None
 
 
-def key_warnings(key: Path) -> list[str]:
+def key_permission_warnings(key: Path) -> list[str]:
     """Return a warning if the private key file is world-readable."""
     try:
         mode = stat.S_IMODE(key.stat().st_mode)
@@ -182,12 +182,12 @@ class CertificateReloader(Generic[T]):
         self._paths = tuple(paths)
         self._load = load
         self._owner = owner
-        self._versions = _file_versions(self._paths)
+        self._versions = _file_stat_signatures(self._paths)
         self._contexts = load()
 
     def contexts(self) -> T:
         """Return the TLS contexts, reloading them if `stat` shows that a file has changed."""
-        versions = _file_versions(self._paths)
+        versions = _file_stat_signatures(self._paths)
         if versions != self._versions:
             # Record the versions before reading: if the files change in between, the next connection reloads them.
             self._versions = versions
@@ -210,12 +210,12 @@ class PeerCertificates(CertificateReloader[PeerTlsContexts]):
         super().__init__(paths, lambda: load(files, node), f"node {node}")
 
 
-def _file_versions(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
+def _file_stat_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
     """Return the modification time, size and inode of each file, to detect changes."""
-    return tuple(_file_version(path) for path in paths)
+    return tuple(_file_stat_signature(path) for path in paths)
 
 
-def _file_version(path: Path) -> tuple[int, int, int] | None:
+def _file_stat_signature(path: Path) -> tuple[int, int, int] | None:
     try:
         found = path.stat()
     except OSError:

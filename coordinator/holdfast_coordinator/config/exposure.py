@@ -20,7 +20,7 @@ INSECURE: Final = "whoever reaches these addresses may do everything"
 """The exact phrase that the `insecure` setting requires, so that it cannot be enabled by accident."""
 
 
-def is_insecure(path: Path, phrase: str | None) -> bool:
+def parse_insecure_setting(path: Path, phrase: str | None) -> bool:
     """Return whether `insecure` is set; raise `ConfigError` if its value is not the required phrase."""
     if phrase is not None and phrase != INSECURE:
         raise ConfigError(
@@ -29,7 +29,7 @@ def is_insecure(path: Path, phrase: str | None) -> bool:
     return phrase is not None
 
 
-def require_loopback(
+def require_loopback_or_auth(
     path: Path, nodes: tuple[NodeConfig, ...], *, secret: bool, access: bool
 ) -> None:
     """Raise `ConfigError` if a non-loopback address is not protected by a secret and access rules."""

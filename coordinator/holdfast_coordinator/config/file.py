@@ -108,7 +108,7 @@ def parse_config(path: Path, text: str, kind: type[T]) -> T:
     form = next(
         (form for begins, form in _TYPE_ERROR_HINTS.items() if message.startswith(begins)), ""
     )
-    shown = values.format_value(where, _value_at(raw, where))
+    shown = values.format_value(where, _value_at_setting_path(raw, where))
     raise ConfigError(path, where, f"{message}: {shown}{form}")
 
 
@@ -185,7 +185,7 @@ def _reject_invisible_characters(path: Path, text: str, last_line: int | None) -
             raise ConfigError(path, f"column {invisible.start() + 1}", detail, number)
 
 
-def _value_at(raw: Any, where: str) -> Any:
+def _value_at_setting_path(raw: Any, where: str) -> Any:
     for name, index in setting_paths.PATH_SEGMENT.findall(where):
         try:
             raw = raw[name] if name else raw[int(index)]

@@ -14,7 +14,7 @@ from holdfast_coordinator.config.types import (
     ConfigError,
     NodeConfig,
     check_name,
-    ip_address,
+    parse_ip_or_none,
     tolerated_failures,
 )
 
@@ -39,7 +39,7 @@ def parse_address(text: str) -> Address:
     bracketed = host.startswith("[") and host.endswith("]")
     if bracketed:
         host = host[1:-1]
-    ip = ip_address(host)
+    ip = parse_ip_or_none(host)
     if bracketed != (":" in host) or (bracketed and ip is None):
         raise ValueError("is not host:port (an IPv6 address must be in brackets: [::1]:7601)")
     if ip is None and not _HOSTNAME.fullmatch(host):

@@ -243,7 +243,7 @@ class UndocumentedSetting(Exception):
     """A setting has no description, or `SETTINGS` describes a setting that does not exist."""
 
 
-def render() -> str:
+def render_config_reference() -> str:
     """Return the configuration reference as Markdown."""
     parts = [PAGE_HEADER]
     unused = dict(SETTINGS)
@@ -300,7 +300,7 @@ def infer_unit(name: str) -> str:
 def _find_description(field: SettingField) -> str:
     """Return a setting's attribute docstring, from its section's struct or from `ClusterConfig`."""
     owner, _, name = field.path.removesuffix("[]").rpartition(".")
-    struct = setting_paths.struct_at(
+    struct = setting_paths.section_type_at_path(
         config.ClusterFile, f"$.{owner.replace('[]', '[0]')}" if owner else "$"
     )
     becomes = config.ClusterConfig if not owner else None
@@ -371,4 +371,4 @@ def _render_table(rows: list[tuple[str, str, str, str, str]]) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(render())
+    sys.stdout.write(render_config_reference())

@@ -53,7 +53,7 @@ def validate_quotas(path: Path, sections: Sequence[QuotaSection]) -> Quotas:
         where = f"$.quotas[{number}]"
         _check_quota(path, where, quota)
         if quota.name is not None:
-            _check_label(path, f"{where}.name", quota.name, names)
+            _check_unique_quota_name(path, f"{where}.name", quota.name, names)
         tenant = (quota.prefix, quota.owner)
         taken = first.setdefault(tenant, where)
         if taken != where:
@@ -91,7 +91,7 @@ def _check_quota(path: Path, where: str, quota: QuotaSection) -> None:
         raise ConfigError(path, f"{where}.sessions", detail)
 
 
-def _check_label(path: Path, where: str, name: str, taken: dict[str, str]) -> None:
+def _check_unique_quota_name(path: Path, where: str, name: str, taken: dict[str, str]) -> None:
     check_name(path, where, name)
     if name.isdecimal():
         raise ConfigError(

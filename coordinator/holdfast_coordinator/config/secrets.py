@@ -40,7 +40,7 @@ def load_secret(
         raise ConfigError(path, "$.secret", detail) from None
     if env_secret is not None:
         where = f"{ENV_SECRET} in the environment"
-        return _validate_secret(path, where, small_files.variable_bytes(env_secret)), []
+        return _validate_secret(path, where, small_files.env_variable_bytes(env_secret)), []
     if file_name is not None:
         return _read_secret_file(path, f"{ENV_SECRET_FILE} in the environment", file_name, None)
     if secret is not None and secret_file is not None:
@@ -54,7 +54,7 @@ def load_secret(
 
 def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
     try:
-        value = small_files.strip_secret(raw)
+        value = small_files.strip_bom_and_whitespace(raw)
     except NotText as error:
         raise ConfigError(path, where, f"the secret {error}") from None
     if len(value) < SECRET_BYTES_MIN:

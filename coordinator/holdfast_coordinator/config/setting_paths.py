@@ -44,7 +44,7 @@ def walk_sections(
             yield from walk_sections(field.section, field.path)
 
 
-def struct_at(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | None:
+def section_type_at_path(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | None:
     """Return the struct type at a setting path such as `$.nodes[2]`, or None if that is not a section."""
     struct: type[msgspec.Struct] | None = root
     for name, _ in PATH_SEGMENT.findall(where):
@@ -55,7 +55,7 @@ def struct_at(root: type[msgspec.Struct], where: str) -> type[msgspec.Struct] | 
 
 def setting_names_at(root: type[msgspec.Struct], where: str) -> list[str]:
     """Return the names of the settings allowed in the section at path `where`."""
-    struct = struct_at(root, where)
+    struct = section_type_at_path(root, where)
     return [] if struct is None else list(struct.__struct_encode_fields__)
 
 
@@ -67,14 +67,16 @@ def find_setting_line(text: str, where: str) -> int | None:
         return None
     line: int | None = None
     for name, index in PATH_SEGMENT.findall(where):
-        found = _find_child(node, name, index)
+        found = _find_yaml_child_and_line(node, name, index)
         if found is None:
             break
         line, node = found
     return line
 
 
-def _find_child(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.Node] | None:
+def _find_yaml_child_and_line(
+    node: yaml.Node | None, name: str, index: str
+) -> tuple[int, yaml.Node] | None:
     """Return the line and the YAML node of a mapping key or list element, or None if it is missing."""
     if name and isinstance(node, yaml.MappingNode):
         for key, value in node.value:

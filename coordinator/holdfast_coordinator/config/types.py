@@ -138,13 +138,13 @@ class Address:
         """Whether the host is `localhost` or a loopback IP address; other names are not resolved."""
         if self.host.lower() == "localhost":
             return True
-        ip = ip_address(self.host)
+        ip = parse_ip_or_none(self.host)
         return ip is not None and ip.is_loopback
 
     @property
     def is_unspecified(self) -> bool:
         """Whether the host is a wildcard address such as `0.0.0.0`."""
-        ip = ip_address(self.host)
+        ip = parse_ip_or_none(self.host)
         return ip is not None and ip.is_unspecified
 
 
@@ -160,7 +160,7 @@ class NodeConfig:
     """The address for Redis clients, or None if the Redis port is disabled."""
 
 
-class Timing(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class RaftTiming(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The Raft heartbeat interval and the range of the election timeout."""
 
     heartbeat_ms: int = 100
@@ -213,7 +213,7 @@ class ClusterConfig:
     """The version of the addresses in `nodes`; incremented with each change, so that stale files are detected."""
     data_dir: Path
     nodes: tuple[NodeConfig, ...]
-    timing: Timing
+    timing: RaftTiming
     snapshots: SnapshotThresholds
     machine_limits: Limits
     http_limits: HttpLimits
@@ -334,7 +334,7 @@ def tolerated_failures(nodes: int) -> int:
     return (nodes - 1) // 2
 
 
-def ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def parse_ip_or_none(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse `host` as an IP address; return None for a host name."""
     try:
         return ipaddress.ip_address(host)

@@ -109,11 +109,11 @@ def normalize_value(value: Any, hint: Any, where: str) -> Any:
         if isinstance(value, str):
             _check_string(value, where)
         detail = f"Expected `int`, got `{type(value).__name__}`: {format_value(where, value)}"
-        raise InvalidSettingValue(where, detail + integer_hint(where, value))
+        raise InvalidSettingValue(where, detail + suggest_integer_spelling(where, value))
     return value
 
 
-def integer_hint(where: str, value: object) -> str:
+def suggest_integer_spelling(where: str, value: object) -> str:
     """Return an error message suffix that suggests how to write `value` as an integer."""
     if isinstance(value, float):
         return "; write a whole number, without a point"

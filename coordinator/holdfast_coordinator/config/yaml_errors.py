@@ -98,11 +98,11 @@ def _explain_unexpected_colon(mark: Mark, lines: list[str]) -> tuple[int, str, s
         if content and not content.startswith("#"):
             if re.search(r":(\s|$)", content):
                 break
-            return *_line_start(lines, above), _MISSING_COLON_HINT
+            return *_first_nonblank_position(lines, above), _MISSING_COLON_HINT
     detail = "this line is indented deeper than the one above, which has a value already"
-    return *_line_start(lines, mark.line), detail
+    return *_first_nonblank_position(lines, mark.line), detail
 
 
-def _line_start(lines: list[str], number: int) -> tuple[int, str]:
+def _first_nonblank_position(lines: list[str], number: int) -> tuple[int, str]:
     line = lines[number]
     return number + 1, f"column {len(line) - len(line.lstrip()) + 1}"

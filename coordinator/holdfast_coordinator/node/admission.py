@@ -133,9 +133,9 @@ class AdmissionController:
             return True
         if tenant is None or in_flight >= IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX:
             return False
-        return self._is_below_fair_share(tenant)
+        return self._is_below_half_fair_share(tenant)
 
-    def _is_below_fair_share(self, tenant: str) -> bool:
+    def _is_below_half_fair_share(self, tenant: str) -> bool:
         """Return whether a tenant had less than half of an equal share of recent admissions.
 
         This lets a tenant acquire a free key while another floods the node.

@@ -37,10 +37,10 @@ class HalfAppliedError(RuntimeError):
     """The lock table was read in the middle of a log entry, because the caller did not await `readable_table`."""
 
 
-class AppliedTable:
+class LockTableReplica:
     """A node's replica of the lock table, which applies entries in steps and blocks reads meanwhile.
 
-    The `apply(index, payload)` callback returns an entry's steps, and changes the table through `mutate_in_steps`.
+    The `apply(index, payload)` callback returns an entry's steps, and changes the table through `apply_entry_in_steps`.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class AppliedTable:
         self.last_apply_seconds = (self._ended_ns - self._entry_began_ns) / 1e9
         return True
 
-    def mutate_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
+    def apply_entry_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
         """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
         self._is_readable, self.has_deadlines = False, True
         yield from self._machine.apply_in_steps(entry, outcomes)

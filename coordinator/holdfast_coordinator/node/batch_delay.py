@@ -31,7 +31,7 @@ _OUTCOMES_WITHOUT_FOLLOW_UP: Final = (Renewed, Queued)
 """The outcomes that trigger no follow-up request: background renewals and acquires that are still queued."""
 
 
-class ExpectedCallers:
+class UpcomingRequestEstimate:
     """An estimate of how many callers just got a response and are about to send another request."""
 
     __slots__ = ("_late_count", "count")
@@ -41,7 +41,7 @@ class ExpectedCallers:
         self._late_count = 0
         """The number of expected callers that have already missed one batch delay."""
 
-    def record_arrivals(self, number: int, *, has_waited: bool) -> None:
+    def subtract_arrived_requests(self, number: int, *, has_waited: bool) -> None:
         """Subtract `number` arrived requests from the expected callers.
 
         `has_waited` means that the delay expired. Callers that miss two delays are no longer expected, and none are if
@@ -62,11 +62,11 @@ class BatchDelay:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
-        self._expected_callers = ExpectedCallers()
+        self._expected_callers = UpcomingRequestEstimate()
         self._timer: asyncio.TimerHandle | None = None
         self._has_waited = False
 
-    def record_responses(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+    def expect_follow_up_requests(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
         """Count the callers served by an applied entry, whose next requests are now expected."""
         if len(outcomes) >= EXPECTED_CALLERS_MIN:
             for _, outcome in outcomes:
@@ -92,7 +92,7 @@ class BatchDelay:
 
     def on_entry_appended(self, count: int) -> None:
         """End the current delay, after an entry with `count` operations was appended."""
-        self._expected_callers.record_arrivals(count, has_waited=self._has_waited)
+        self._expected_callers.subtract_arrived_requests(count, has_waited=self._has_waited)
         self._has_waited = False
         if self._timer is not None:
             self._timer.cancel()

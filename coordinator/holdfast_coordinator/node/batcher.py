@@ -11,7 +11,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from holdfast.table.codec import EncodedOperation, EncodedWithOrigin, encode_batch
+from holdfast.table.codec import (
+    EncodedOperation,
+    EncodedWithOrigin,
+    pack_entry_of_encoded_operations,
+)
 from holdfast.table.levels import LOWEST_LEVEL
 from holdfast_coordinator.node.batch_delay import BatchDelay
 
@@ -57,7 +61,7 @@ HEADER_BYTES_MAX: Final = 64
 """The maximum size of an entry or message excluding its operations."""
 
 
-def count_within_limit(operations: Iterable[EncodedOperation], count_max: int) -> int:
+def count_operations_that_fit(operations: Iterable[EncodedOperation], count_max: int) -> int:
     """Return how many leading operations fit into one message; the first always does."""
     room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
     count = 0
@@ -69,7 +73,7 @@ def count_within_limit(operations: Iterable[EncodedOperation], count_max: int) -
     return count
 
 
-def no_wall_clock() -> int:
+def zero_wall_clock() -> int:
     """Return 0 as a placeholder wall-clock time."""
     return 0
 
@@ -80,7 +84,7 @@ class Batcher:
     def __init__(
         self,
         clock_ns: Callable[[], int],
-        wall_ms: Callable[[], int] = no_wall_clock,
+        wall_ms: Callable[[], int] = zero_wall_clock,
         wake: Callable[[], None] = lambda: None,
         applied: Callable[[str, int], int] = lambda node, boot: 0,
     ) -> None:
@@ -143,7 +147,7 @@ class Batcher:
             last_sequence = sequence
         self._accepted_ranges[node] = (boot, first_accepted, last_sequence)
 
-    def next_entry(
+    def build_next_entry_if_due(
         self,
         term: int,
         *,
@@ -180,7 +184,7 @@ class Batcher:
             self._accounted_ns += elapsed_ms * 1_000_000
         wall_ms = self._wall_ms()  # shown in the event log, never compared
 
-        # The rule of `count_within_limit`, applied while dequeuing.
+        # The rule of `count_operations_that_fit`, applied while dequeuing.
         queue = self._queue
         operations: list[EncodedWithOrigin] = []
         room = ENTRY_BYTES_MAX - HEADER_BYTES_MAX
@@ -193,4 +197,4 @@ class Batcher:
             self.batch_delay.on_entry_appended(len(operations))
         if not queue:
             self.idle_until_ns = now_ns + TICK_INTERVAL_MS * 1_000_000
-        return encode_batch(level, term, elapsed_ms, operations, wall_ms)
+        return pack_entry_of_encoded_operations(level, term, elapsed_ms, operations, wall_ms)

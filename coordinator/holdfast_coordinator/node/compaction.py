@@ -19,12 +19,12 @@ from holdfast_coordinator.raft.membership.configuration import split_snapshot_pa
 from holdfast_coordinator.raft.snapshot import compactor, snapshots
 
 
-def subprocess_command() -> tuple[str, ...]:
+def snapshot_subprocess_command() -> tuple[str, ...]:
     """Return the command line that starts the snapshot subprocess with the current interpreter."""
     return (sys.executable, "-m", "holdfast_coordinator.node.compaction")
 
 
-def job_parameters(limits: Limits) -> dict[str, Any]:
+def serialize_limits(limits: Limits) -> dict[str, Any]:
     """Serialize the lock table's limits for the snapshot subprocess, since they affect the replay."""
     return {"limits": dataclasses.asdict(limits)}
 
@@ -42,7 +42,7 @@ def inspect_snapshot(path: Path) -> dict[str, object]:
         ValueError: The file is not a valid snapshot.
         OSError: The file cannot be read.
     """
-    header, payload = snapshots.inspect(path)
+    header, payload = snapshots.read_verified_snapshot(path)
     counts = Machine.restore(split_snapshot_payload(payload)[1]).counts()
     return {
         "cluster": header.cluster,

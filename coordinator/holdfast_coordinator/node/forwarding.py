@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from holdfast.table import encode_operation
-from holdfast.table.codec import EncodedOperation, sanitize_operation
-from holdfast_coordinator.node.batcher import count_within_limit
+from holdfast.table.codec import EncodedOperation, replace_undecodable_operation
+from holdfast_coordinator.node.batcher import count_operations_that_fit
 from holdfast_coordinator.node.submissions import FutureSubmission
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class OperationForwarder:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self.forward)
 
-    def schedule_later(self) -> None:
+    def schedule_delayed_forward(self) -> None:
         """Schedule forwarding after a short delay, so that session renewals are batched."""
         if self._renewal_timer is None:
             loop = asyncio.get_running_loop()
@@ -107,7 +107,7 @@ class OperationForwarder:
         submissions = self._submissions
         if submissions.admitted:
             known = submissions.last_sequence
-            operations = submissions.assign_sequences()
+            operations = submissions.assign_sequences_to_admitted()
             if leader == self._name and submissions.forwarded == known:
                 # The leader usually has no older operations to forward, and need not split these into messages.
                 encoded = list(map(encode_operation, operations))
@@ -129,7 +129,7 @@ class OperationForwarder:
 
     def _send(self, leader: str, first: int, operations: list[EncodedOperation]) -> int:
         """Send the leader as many operations as fit into one message, and return how many were sent."""
-        count = count_within_limit(operations, OPERATIONS_PER_MESSAGE_MAX)
+        count = count_operations_that_fit(operations, OPERATIONS_PER_MESSAGE_MAX)
         message = (MESSAGE_VERSION, self._engine.boot, first, operations[:count])
         return count if self._engine.send(leader, _encode_message(message)) else 0
 
@@ -139,7 +139,7 @@ class OperationForwarder:
         Internal operations are still bounded, because each submission causes at most two.
         """
         submission = FutureSubmission(operation, self._clock_ns())
-        self._submissions.assign_sequence(submission)
+        self._submissions.register_internal_operation(submission)
         self.schedule()
         return submission.future
 
@@ -167,7 +167,7 @@ class OperationForwarder:
 
     # -- the leader ------------------------------------------------------------------------------------
 
-    def begin_leading(self, term: int) -> None:
+    def reset_batcher_if_new_leader(self, term: int) -> None:
         """Reset the batcher if this node has just become the leader in `term`."""
         if self._batcher.term != term:
             self._batcher.begin_term(term)
@@ -180,8 +180,8 @@ class OperationForwarder:
             raise UnreadableMessage(
                 f"the operations forwarded by {peer} cannot be decoded"
             ) from error
-        self.begin_leading(self._engine.term)
+        self.reset_batcher_if_new_leader(self._engine.term)
         self._batcher.enqueue(
-            peer, boot, first_sequence, [sanitize_operation(each) for each in operations]
+            peer, boot, first_sequence, [replace_undecodable_operation(each) for each in operations]
         )
         self._engine.wake()

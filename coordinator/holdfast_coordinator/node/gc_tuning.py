@@ -38,15 +38,15 @@ class GcTuner:
     def install(self) -> None:
         """Apply the garbage collector tuning; call once per process."""
         gc.set_threshold(*GC_THRESHOLDS)
-        gc.callbacks.append(self._on_collection)
+        gc.callbacks.append(self._freeze_or_unfreeze_on_full_gc)
 
     def remove(self) -> None:
         """Restore the previous garbage collector settings, for use in tests."""
-        gc.callbacks.remove(self._on_collection)
+        gc.callbacks.remove(self._freeze_or_unfreeze_on_full_gc)
         gc.set_threshold(*self._thresholds)
         gc.unfreeze()
 
-    def _on_collection(self, phase: str, info: dict[str, Any]) -> None:
+    def _freeze_or_unfreeze_on_full_gc(self, phase: str, info: dict[str, Any]) -> None:
         if info["generation"] != 2:
             return
         if phase == "stop":

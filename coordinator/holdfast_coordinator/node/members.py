@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
     from holdfast_coordinator.node.peer_levels import FormatLevelTracker
-    from holdfast_coordinator.node.types import AddressBook
+    from holdfast_coordinator.node.types import MemberAddressSource
     from holdfast_coordinator.raft.membership.configuration import Member
     from holdfast_coordinator.raft.ports import EnginePort
 
@@ -35,7 +35,7 @@ class MembershipView:
         self,
         name: str,
         addresses: Mapping[str, tuple[str, str]],
-        book: AddressBook | None,
+        book: MemberAddressSource | None,
         levels: FormatLevelTracker,
     ) -> None:
         self.book = book

@@ -29,8 +29,8 @@ from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
-from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, AppliedTable
-from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, no_wall_clock
+from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
+from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, zero_wall_clock
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
@@ -38,9 +38,9 @@ from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from holdfast_coordinator.node.types import (
-    AddressBook,
     AdminRefused,
     ClusterStatus,
+    MemberAddressSource,
     Submission,
     Unknown,
     overload_refusal,
@@ -48,7 +48,12 @@ from holdfast_coordinator.node.types import (
 )
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import UNFINISHED, EnginePort, PayloadReader, Unfinished
+from holdfast_coordinator.raft.ports import (
+    UNFINISHED,
+    EnginePort,
+    PartlyAppliedMarker,
+    SnapshotPayloadReader,
+)
 
 log = structlog.get_logger("holdfast.node")
 
@@ -98,17 +103,19 @@ class Node:
         engine_factory: Callable[[Node], EnginePort],
         *,
         clock_ns: Callable[[], int],
-        wall_ms: Callable[[], int] = no_wall_clock,
+        wall_ms: Callable[[], int] = zero_wall_clock,
         limits: Limits,
         cluster: str,
         members: Mapping[str, tuple[str, str]],
         session_ref_key: bytes,
-        addresses: AddressBook | None = None,
+        addresses: MemberAddressSource | None = None,
         levels: FormatLevelRange = SUPPORTED_LEVELS,
         steps_per_turn: int = STEPS_PER_TURN,
     ) -> None:
         self.name = name
-        self._table = AppliedTable(Machine(limits), self._apply_in_steps, clock_ns, steps_per_turn)
+        self._table = LockTableReplica(
+            Machine(limits), self._apply_in_steps, clock_ns, steps_per_turn
+        )
         self._awaiting_peers: set[str] = set()
         """The other nodes whose callers are waiting for outcomes of the last applied entry."""
         self._clock_ns = clock_ns
@@ -130,7 +137,7 @@ class Node:
         self.vitals: Callable[[], ProcessHealth] = ProcessHealth
         """A callback that supplies process health data for `report`."""
         self.engine = engine = engine_factory(self)
-        self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied)
+        self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied_sequence)
         self._lag = ReplicationLag(engine)
         self._forwarding = OperationForwarder(
             name, engine, self._submissions, self._batcher, clock_ns
@@ -174,7 +181,7 @@ class Node:
         submission = FutureSubmission(operation, self._clock_ns())
         self._submissions.admitted.append(submission)
         if isinstance(operation, RenewSession):
-            self._forwarding.schedule_later()
+            self._forwarding.schedule_delayed_forward()
         else:
             self._forwarding.schedule()
         try:
@@ -210,7 +217,7 @@ class Node:
             if has_only_renewals and type(submission.operation) is not RenewSession:
                 has_only_renewals = False
         if has_only_renewals:
-            self._forwarding.schedule_later()
+            self._forwarding.schedule_delayed_forward()
         else:
             self._forwarding.schedule()
 
@@ -262,7 +269,7 @@ class Node:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
         return self._members.reload(self.engine)
 
-    async def open_backup(self) -> tuple[bytes, PayloadReader]:
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return a snapshot's header and payload reader for a backup, or raise `AdminRefused`.
 
         Call `barrier` first, so that the backup includes every acknowledged write.
@@ -350,13 +357,13 @@ class Node:
         ):
             return None
         engine = self.engine
-        self._forwarding.begin_leading(term)
+        self._forwarding.reset_batcher_if_new_leader(term)
         self._forwarding.forward()
         level = reached
         if reached < highest:
             self._members.refresh(engine)
             level = max(reached, self._levels.highest_common_level(engine.connected_peers))
-        return batcher.next_entry(
+        return batcher.build_next_entry_if_due(
             term,
             last_index=engine.last_index,
             commit_index=engine.commit_index,
@@ -365,7 +372,7 @@ class Node:
             raises=level > reached,
         )
 
-    def apply(self, index: int, term: int, payload: bytes) -> set[str] | Unfinished:
+    def apply(self, index: int, term: int, payload: bytes) -> set[str] | PartlyAppliedMarker:
         """Apply a committed entry and return the peers that await its outcomes, or `UNFINISHED` if work remains."""
         table = self._table
         if not table.apply_next_slice(index, payload):
@@ -379,17 +386,17 @@ class Node:
         entry, own = decode_entry(payload), self._levels.supported
         if entry is EMPTY_ENTRY or not own.lowest <= entry.level <= own.highest:
             # The entry passed its checksums, so a newer version wrote it. Skipping it would make this replica diverge.
-            why_not = why_not_readable(payload, own) or (
+            why_not = explain_unsupported_entry(payload, own) or (
                 "cannot be read by this version; start the newer version of holdfast that wrote it"
             )
             raise EngineFailure(f"log entry {index} {why_not}")
         level = self._table.level
         outcomes: list[tuple[Origin, Outcome]] = []
-        yield from self._table.mutate_in_steps(entry, outcomes)
+        yield from self._table.apply_entry_in_steps(entry, outcomes)
         if self._table.level > level:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
-            self._batcher.batch_delay.record_responses(outcomes)
+            self._batcher.batch_delay.expect_follow_up_requests(outcomes)
         if self.outcomes_observer is not None:
             self.outcomes_observer(outcomes)
         awaiting_peers = self._awaiting_peers = set()
@@ -477,14 +484,14 @@ class Node:
         """Handle a change of leader or term by resending the outstanding operations."""
         if leader != self.leader:
             self._leader_changes += leader is not None
-            self._log_leader(leader, term)
+            self._log_leader_change(leader, term)
         forwarding = self._forwarding
         forwarding.leader = leader
         if leader is not None and self._submissions.last_sequence == 0:
             # The first operation of a new boot withdraws the previous process's waiters that have no request id.
             forwarding.propose(Barrier())
         if leader == self.name:
-            forwarding.begin_leading(term)
+            forwarding.reset_batcher_if_new_leader(term)
         forwarding.forward_again()
         if leader is None:
             self._time_out_requests()
@@ -521,12 +528,12 @@ class Node:
         is_retryable = may_rise and self._levels.supported.highest >= level
         return Refused("no_leader" if is_retryable else "conflict", detail)
 
-    def _last_applied(self, node: str, boot: int) -> int:
+    def _last_applied_sequence(self, node: str, boot: int) -> int:
         """Return the last applied sequence number of one boot of `node`, or 0 while an entry is partly applied."""
         table = self._table
         return table.machine.last_sequence(node, boot) if table.is_table_readable else 0
 
-    def _log_leader(self, leader: str | None, term: int) -> None:
+    def _log_leader_change(self, leader: str | None, term: int) -> None:
         before = self.leader
         if leader is not None:
             log.info("leader_elected", leader=leader, term=term, before=before)
@@ -553,7 +560,7 @@ class Node:
         self._time_out_requests()
         self._forwarding.retry_stalled(now_ns)
         if engine.is_leader:
-            self._orphans.withdraw_for_disconnected(self._members.names_ever_seen, now_ns)
+            self._orphans.withdraw_waiters_of_lost_peers(self._members.names_ever_seen, now_ns)
             engine.wake()
         else:
             self._orphans.reset_disconnect_times()
@@ -571,7 +578,7 @@ class Node:
         self._housekeeping = loop.call_later(TICK_INTERVAL_MS / 1000, self._on_timer)
 
 
-def why_not_readable(payload: bytes, levels: FormatLevelRange) -> str | None:
+def explain_unsupported_entry(payload: bytes, levels: FormatLevelRange) -> str | None:
     """Return why a log entry's format level is not among the supported `levels`, or None."""
     level = peek_format_level(payload)
     return None if level is None else levels.explain_unsupported(level)

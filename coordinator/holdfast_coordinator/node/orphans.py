@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node.applied_table import AppliedTable
+    from holdfast_coordinator.node.applied_table import LockTableReplica
     from holdfast_coordinator.node.forwarding import OperationForwarder
     from holdfast_coordinator.node.submissions import OrphanedAcquire
     from holdfast_coordinator.node.types import Submission, Unknown
@@ -42,7 +42,7 @@ class OrphanCleaner:
     """The component that releases the grants and withdraws the waiters of disconnected callers."""
 
     def __init__(
-        self, name: str, engine: EnginePort, table: AppliedTable, forwarding: OperationForwarder
+        self, name: str, engine: EnginePort, table: LockTableReplica, forwarding: OperationForwarder
     ) -> None:
         self._name = name
         self._engine = engine
@@ -66,7 +66,7 @@ class OrphanCleaner:
         operation = submission.operation
         if not isinstance(operation, Acquire) or operation.request_id is not None:
             return
-        token = self._table.machine.implicit_hold(operation.session, operation.keys)
+        token = self._table.machine.find_implicit_session_token(operation.session, operation.keys)
         if token is not None:
             self._release_unused(operation.session, token)
 
@@ -76,7 +76,7 @@ class OrphanCleaner:
         else:
             self._forwarding.propose(Release(session, token))
 
-    def withdraw_for_disconnected(self, members: Collection[str], now_ns: int) -> None:
+    def withdraw_waiters_of_lost_peers(self, members: Collection[str], now_ns: int) -> None:
         """Withdraw, as the leader, the waiters without a request id that were submitted at disconnected nodes.
 
         If such a node is still alive, its callers receive a refusal.
@@ -84,19 +84,17 @@ class OrphanCleaner:
         disconnected = set(members) - self._engine.connected_peers - {self._name}
         since_ns = self._disconnected_since_ns
         self._disconnected_since_ns = {name: since_ns.get(name, now_ns) for name in disconnected}
-        if not (dead := frozenset(self._dead_peers(now_ns))):
+        if not (dead := frozenset(self._long_disconnected_peers(now_ns))):
             return
         if (
             not all(future.done() for future in self._withdrawals)
             or not self._table.is_table_readable
         ):
             return  # retried in the next housekeeping round
-        waiters = self._table.machine.attachments_without_request_id(
-            dead, WITHDRAWALS_PER_ROUND_MAX
-        )
+        waiters = self._table.machine.unretryable_waiter_origins(dead, WITHDRAWALS_PER_ROUND_MAX)
         self._withdrawals = [self._forwarding.propose(Withdraw(*waiter)) for waiter in waiters]
 
-    def _dead_peers(self, now_ns: int) -> Iterable[str]:
+    def _long_disconnected_peers(self, now_ns: int) -> Iterable[str]:
         for name, since_ns in self._disconnected_since_ns.items():
             if now_ns - since_ns >= PEER_DISCONNECTED_MS * 1_000_000:
                 yield name

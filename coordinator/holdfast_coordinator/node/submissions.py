@@ -91,12 +91,12 @@ class SubmissionTracker:
         oldest = next(iter(self.outstanding.values()), None)
         return None if oldest is None else oldest.admitted_ns
 
-    def assign_sequence(self, submission: Submission) -> None:
+    def register_internal_operation(self, submission: Submission) -> None:
         """Assign the next sequence number to an internal operation and mark it as outstanding."""
         self.last_sequence = submission.sequence = self.last_sequence + 1
         self.outstanding[submission.sequence] = submission
 
-    def assign_sequences(self) -> list[Operation]:
+    def assign_sequences_to_admitted(self) -> list[Operation]:
         """Assign sequence numbers to the admitted operations and return them, dropping those of disconnected callers."""
         sequence = self.last_sequence
         operations = []

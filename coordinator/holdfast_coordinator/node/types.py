@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Overloaded
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.ports import PayloadReader, StorageStatus
+from holdfast_coordinator.raft.ports import SnapshotPayloadReader, StorageStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.report import NodeReport
 
 __all__ = [
-    "AddressBook",
     "AdminRefused",
     "ClusterStatus",
+    "MemberAddressSource",
     "MovedMember",
     "NodePort",
     "NodeState",
     "NodeStatus",
     "Overloaded",
-    "PayloadReader",
+    "SnapshotPayloadReader",
     "StorageStatus",
     "Submission",
     "Unknown",
@@ -150,7 +150,7 @@ class MovedMember:
     address: tuple[str, int]
 
 
-class AddressBook(Protocol):
+class MemberAddressSource(Protocol):
     """A reloadable source of the cluster members' addresses."""
 
     @property
@@ -234,7 +234,7 @@ class NodePort(Protocol):
     async def reload(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
 
-    async def open_backup(self) -> tuple[bytes, PayloadReader]:
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return the header and payload reader of a snapshot of all applied entries, or raise `AdminRefused`."""
 
     def on_applied(self, callback: Callable[[], None]) -> Callable[[], None]:

@@ -12,7 +12,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from holdfast.reading.certificate_dates import not_after_ms
-from holdfast.table.limits import digest
+from holdfast.table.limits import hash_limits
 from holdfast_coordinator.node.report import CertificateReport, DiskSyncTimes, ProcessHealth
 
 if TYPE_CHECKING:
@@ -53,10 +53,10 @@ class HealthCollector:
     def read(self) -> ProcessHealth:
         """Collect the current health data, reading the certificate files and free disk space."""
         return ProcessHealth(
-            syncs=sync_times(self._syncs),
-            certificates=tuple(_inspect_certificate(use, file) for use, file in self._files),
+            syncs=summarize_disk_sync_times(self._syncs),
+            certificates=tuple(_read_certificate_expiry(use, file) for use, file in self._files),
             settings=self._settings,
-            disk_free_bytes=_free_bytes(self._data_dir),
+            disk_free_bytes=_free_disk_bytes(self._data_dir),
             stalls=self._stalls(),
         )
 
@@ -85,7 +85,7 @@ def summarize_settings(config: ClusterConfig) -> dict[str, str]:
     rates = repr(sorted(map(repr, map(dataclasses.astuple, config.rates))))
     http_limits = repr(dataclasses.astuple(config.http_limits))
     return {
-        "limits": digest(config.machine_limits).hex(),
+        "limits": hash_limits(config.machine_limits).hex(),
         "nodes": "; ".join(sorted(nodes)),
         "timing": f"heartbeat {timing.heartbeat_ms} ms, election {timing.election_ms_min} to {timing.election_ms_max} ms",
         "raft_tls": "off" if config.raft_tls is None else "on",
@@ -98,7 +98,7 @@ def summarize_settings(config: ClusterConfig) -> dict[str, str]:
     }
 
 
-def sync_times(seconds: Sequence[float]) -> DiskSyncTimes:
+def summarize_disk_sync_times(seconds: Sequence[float]) -> DiskSyncTimes:
     """Compute the median, 99th percentile and maximum of disk sync durations, in microseconds."""
     if not seconds:
         return DiskSyncTimes()
@@ -113,7 +113,7 @@ def _short_digest(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def _inspect_certificate(use: str, file: Path) -> CertificateReport:
+def _read_certificate_expiry(use: str, file: Path) -> CertificateReport:
     try:
         return CertificateReport(use, str(file), not_after_ms(file))
     except OSError as error:
@@ -124,7 +124,7 @@ def _inspect_certificate(use: str, file: Path) -> CertificateReport:
         return CertificateReport(use, str(file), None, str(error))
 
 
-def _free_bytes(path: Path) -> int | None:
+def _free_disk_bytes(path: Path) -> int | None:
     try:
         found = os.statvfs(path)
     except OSError:

@@ -107,7 +107,7 @@ class AdminCommands:
                 f"start {name} with its new directory first, then retry",
             )
         with self._stop_engine_on_failure():
-            is_proposed = kernel.propose_admission(name, directory)
+            is_proposed = kernel.propose_directory_admission(name, directory)
         if not is_proposed:
             if kernel.is_leader:
                 raise AdminRefused("conflict", "a membership change is in progress; retry shortly")
@@ -145,7 +145,7 @@ class AdminCommands:
                 kernel.change_members(adds=adds, member=member)
             self._scheduler.wake()
         else:
-            await self._forward_change(kernel, leader, member, adds=adds)
+            await self._forward_membership_change(kernel, leader, member, adds=adds)
 
         def is_change_applied() -> bool:
             configuration = kernel.configuration
@@ -184,7 +184,7 @@ class AdminCommands:
         header = snapshots.SnapshotHeader(info, resources.config.cluster, installed=False)
         return snapshots.encode_header(header), store.open(info)
 
-    async def _forward_change(
+    async def _forward_membership_change(
         self, kernel: Kernel, leader: str, member: Member, *, adds: bool
     ) -> None:
         """Send a membership change to the leader, and wait until the leader appends or refuses it."""

@@ -233,7 +233,7 @@ class Engine:
             return False
         if network.unsent_bytes(peer) + size > SEND_BUFFER_HIGH_BYTES:
             return False
-        network.send_payloads(peer, [payload])
+        network.send_application_messages(peer, [payload])
         return True
 
     def move_peer(

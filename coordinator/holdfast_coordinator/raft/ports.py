@@ -40,13 +40,13 @@ class StorageStatus:
     snapshots_installed: int = 0
 
 
-class Unfinished(Enum):
+class PartlyAppliedMarker(Enum):
     """Marker that `Host.apply` returns when a log entry is only partly applied."""
 
     UNFINISHED = "unfinished"
 
 
-UNFINISHED: Final = Unfinished.UNFINISHED
+UNFINISHED: Final = PartlyAppliedMarker.UNFINISHED
 
 
 class Host(Protocol):
@@ -59,7 +59,7 @@ class Host(Protocol):
         or forwarded to another leader, so its timestamp is current.
         """
 
-    def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | Unfinished:
+    def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         """Apply a committed log entry to the state machine.
 
         Entries arrive once each, in log order. After a start, the journal is replayed.
@@ -92,7 +92,7 @@ class Host(Protocol):
         """Handle a change of leader or term; `leader` is None while no leader is known."""
 
 
-class PayloadReader(Protocol):
+class SnapshotPayloadReader(Protocol):
     """Reader of a snapshot's payload, which the caller must close."""
 
     def read(self, offset: int, length: int) -> bytes:
@@ -189,7 +189,7 @@ class EnginePort(Protocol):
     ) -> None:
         """Update a peer's Raft address and client URL from revision `epoch` of cluster.yml."""
 
-    async def open_backup(self) -> tuple[bytes, PayloadReader]:
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
 
     def wake(self) -> None:

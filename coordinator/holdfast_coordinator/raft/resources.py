@@ -15,10 +15,10 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import peers
-from holdfast_coordinator.raft.membership.directory_gate import DirectoryGate
+from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerPolicy
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
-from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
+from holdfast_coordinator.raft.storage.datadir import DataDirectory, verify_or_store_limits
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
@@ -76,10 +76,10 @@ class EngineResources:
             config.data_dir, cluster=config.cluster, node=config.node
         )
         try:
-            check_limits(directory.files, config.limits_digest)
+            verify_or_store_limits(directory.files, config.limits_digest)
             self.book = self._open_peer_registry(directory)
             self.journal = Journal(directory)
-            self._check_entries_readable(self.journal)
+            self._check_entry_formats_supported(self.journal)
             self.snapshots = SnapshotStore(
                 directory.files, cluster=config.cluster, life=directory.boot
             )
@@ -143,7 +143,7 @@ class EngineResources:
             )
         return registry
 
-    def _check_entries_readable(self, journal: Journal) -> None:
+    def _check_entry_formats_supported(self, journal: Journal) -> None:
         """Refuse to start if the journal holds an entry that this version cannot apply."""
         why_not_readable = self.config.why_not_readable
         if why_not_readable is None:
@@ -199,7 +199,7 @@ class EngineResources:
             receiver,
             rng=self._rng,
             new_nonce=new_nonce,
-            gate=DirectoryGate(registry, self._fail),
+            gate=DirectoryIdPeerPolicy(registry, self._fail),
             certificates=certificates,
         )
 

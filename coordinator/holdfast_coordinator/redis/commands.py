@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis import redisson
 from holdfast_coordinator.redis.protocol import OK, Reply
-from holdfast_coordinator.redis.signals import lock_of_signal
+from holdfast_coordinator.redis.signals import lock_name_from_signal_key
 from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
@@ -48,18 +48,18 @@ def execute_command(view: KeyspaceView, arguments: list[bytes]) -> Reply:
         if name in _UNSUPPORTED_COMMAND_HINTS:
             raise CommandError(f"ERR {_UNSUPPORTED_COMMAND_HINTS[name]}")
         raise CommandError(
-            f"ERR unknown command '{format_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
+            f"ERR unknown command '{quote_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
             "them), not other data; docs/guide/redis-port.md lists the supported commands"
         )
     command, count_min, count_max = found
     if not count_min <= len(arguments) - 1 <= count_max:
         raise CommandError(
-            f"ERR wrong number of arguments for '{format_argument(name).lower()}' command"
+            f"ERR wrong number of arguments for '{quote_argument(name).lower()}' command"
         )
     return command(view, arguments[1:])
 
 
-def format_argument(name: bytes) -> str:
+def quote_argument(name: bytes) -> str:
     """Truncate and decode a client's argument for use in an error message."""
     return name[:32].decode("ascii", "replace")
 
@@ -152,7 +152,7 @@ def _set_many(view: KeyspaceView, arguments: list[bytes], *, only_if_free: bool)
 
 
 def _get(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    lock = None if _is_auxiliary_key(arguments[0]) else view.get(arguments[0])
+    lock = None if _is_signal_or_latch_key(arguments[0]) else view.get(arguments[0])
     return None if lock is None else lock.text
 
 
@@ -160,7 +160,7 @@ def _get_many(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return [_get(view, [name]) for name in arguments]
 
 
-def _get_range(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _get_substring(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     text = _get(view, arguments[:1])
     if not isinstance(text, bytes):
         return b""
@@ -168,7 +168,7 @@ def _get_range(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return text[begin : end + 1]
 
 
-def _exists(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _count_existing_keys(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return sum([view.get(name) is not None for name in arguments])
 
 
@@ -187,7 +187,7 @@ def _expire(view: KeyspaceView, arguments: list[bytes], *, seconds: bool) -> Rep
             "ERR the options NX, XX, GT and LT of EXPIRE are not supported; omit them"
         )
     time_ms = parse_integer(arguments[1]) * (1000 if seconds else 1)
-    if lock_of_signal(arguments[0]) is not None:
+    if lock_name_from_signal_key(arguments[0]) is not None:
         return 1
     if view.get(arguments[0]) is None:
         return 0
@@ -197,7 +197,7 @@ def _expire(view: KeyspaceView, arguments: list[bytes], *, seconds: bool) -> Rep
     return 1
 
 
-def _persist(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _remove_ttl(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     if view.remaining_ms(arguments[0]) is None:
         return 0
     view.expire(arguments[0], None)
@@ -205,33 +205,33 @@ def _persist(view: KeyspaceView, arguments: list[bytes]) -> Reply:
 
 
 def _delete(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    return sum([view.delete(name) for name in arguments if not _is_auxiliary_key(name)])
+    return sum([view.delete(name) for name in arguments if not _is_signal_or_latch_key(name)])
 
 
-def _is_auxiliary_key(name: bytes) -> bool:
+def _is_signal_or_latch_key(name: bytes) -> bool:
     """Return whether `name` is a lock library's signal or latch key, which is not stored."""
-    return lock_of_signal(name) is not None or name.startswith(redisson.LATCH_PREFIX)
+    return lock_name_from_signal_key(name) is not None or name.startswith(redisson.LATCH_PREFIX)
 
 
-def _publish(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _ignore_unlock_publish(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Accept and discard a Redisson unlock message; subscribers are notified from the lock table instead."""
-    if redisson.lock_of_channel(arguments[0]) is None:
+    if redisson.lock_name_from_channel(arguments[0]) is None:
         raise CommandError(
             "ERR this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
         )
     return 0
 
 
-def _push_signal(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _ignore_signal_push(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Accept and discard a python-redis-lock signal; waiters are notified from the lock table instead."""
-    if lock_of_signal(arguments[0]) is None:
+    if lock_name_from_signal_key(arguments[0]) is None:
         raise CommandError(
             "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
         )
     return 1
 
 
-def _delete_if(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def _handle_delex(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `DELEX key [IFEQ value | IFNE value]`, a conditional delete."""
     if len(arguments) == 1:
         return _delete(view, arguments)
@@ -246,14 +246,14 @@ def _delete_if(view: KeyspaceView, arguments: list[bytes]) -> Reply:
 
 def release_if_owner(view: KeyspaceView, name: bytes, text: bytes) -> Reply:
     """Delete the lock `name` if its value equals `text`, and return the number of deleted keys."""
-    if _is_auxiliary_key(name):
+    if _is_signal_or_latch_key(name):
         return 0
     lock = view.get(name)
     return int(lock is not None and lock.text == text and view.delete(name))
 
 
 def _delete_if_equal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    return _delete_if(view, [arguments[0], b"IFEQ", arguments[1]])
+    return _handle_delex(view, [arguments[0], b"IFEQ", arguments[1]])
 
 
 def _get_fence(view: KeyspaceView, arguments: list[bytes]) -> Reply:
@@ -275,21 +275,21 @@ COMMANDS: Final[dict[bytes, tuple[Command, int, int]]] = {
     b"MSETNX": (partial(_set_many, only_if_free=True), 2, 2 * KEYS_MAX),
     b"GET": (_get, 1, 1),
     b"MGET": (_get_many, 1, KEYS_MAX),
-    b"GETRANGE": (_get_range, 3, 3),
-    b"EXISTS": (_exists, 1, KEYS_MAX),
+    b"GETRANGE": (_get_substring, 3, 3),
+    b"EXISTS": (_count_existing_keys, 1, KEYS_MAX),
     b"TTL": (partial(_get_ttl, seconds=True), 1, 1),
     b"PTTL": (partial(_get_ttl, seconds=False), 1, 1),
     b"EXPIRE": (partial(_expire, seconds=True), 2, 3),
     b"PEXPIRE": (partial(_expire, seconds=False), 2, 3),
-    b"PERSIST": (_persist, 1, 1),
+    b"PERSIST": (_remove_ttl, 1, 1),
     b"DEL": (_delete, 1, KEYS_MAX),
     b"UNLINK": (_delete, 1, KEYS_MAX),
-    b"LPUSH": (_push_signal, 2, 2),
-    b"HINCRBY": (redisson.hash_increment, 3, 3),
-    b"HGET": (redisson.hash_get, 2, 2),
-    b"HEXISTS": (redisson.hash_exists, 2, 2),
-    b"PUBLISH": (_publish, 2, 2),
-    b"DELEX": (_delete_if, 1, 3),
+    b"LPUSH": (_ignore_signal_push, 2, 2),
+    b"HINCRBY": (redisson.increment_hold_count, 3, 3),
+    b"HGET": (redisson.get_hold_count, 2, 2),
+    b"HEXISTS": (redisson.check_lock_owner, 2, 2),
+    b"PUBLISH": (_ignore_unlock_publish, 2, 2),
+    b"DELEX": (_handle_delex, 1, 3),
     b"DELIFEQ": (_delete_if_equal, 2, 2),
     b"FENCE": (_get_fence, 1, 2),
 }

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 import structlog
 
 from holdfast_coordinator.redis import commands
-from holdfast_coordinator.redis.handshake import HANDSHAKE_COMMANDS, ClientHandshake
+from holdfast_coordinator.redis.handshake import HANDSHAKE_COMMANDS, ClientConnectionState
 from holdfast_coordinator.redis.protocol import (
     NULL_ARRAY,
     OK,
@@ -28,10 +28,10 @@ from holdfast_coordinator.redis.requests import (
     PendingRequest,
     ReplyCallback,
     Request,
-    RequestContext,
+    SharedRequestServices,
 )
 from holdfast_coordinator.redis.scripts import run_script
-from holdfast_coordinator.redis.signals import ReleaseNotifier, lock_of_signal
+from holdfast_coordinator.redis.signals import ReleaseNotifier, lock_name_from_signal_key
 from holdfast_coordinator.redis.subscriptions import Subscriptions
 from holdfast_coordinator.redis.view import CommandError, KeyspaceView, require_readable_key
 
@@ -61,9 +61,9 @@ class CommandDispatcher:
 
     def __init__(
         self,
-        requests: RequestContext,
+        requests: SharedRequestServices,
         notifier: ReleaseNotifier,
-        handshake: ClientHandshake,
+        handshake: ClientConnectionState,
         disconnected: asyncio.Future[None],
         respond: Callable[[Response], object],
         send: Callable[[Response], object],
@@ -119,7 +119,7 @@ class CommandDispatcher:
         if self.handshake.identity is None and name not in (b"AUTH", b"HELLO", b"QUIT"):
             raise CommandError("NOAUTH Authentication required.")
         if self._queued is not None and name not in _UNQUEUED_COMMANDS:
-            return self._queue_command(self._queued, request)
+            return self._queue_transaction_command(self._queued, request)
         handler = _CONNECTION_COMMANDS.get(name)
         if handler is not None:
             return handler(self, request[1:])
@@ -150,7 +150,7 @@ class CommandDispatcher:
             "request_failed",
             error=type(error).__name__,
             traceback="".join(lines),
-            command=commands.format_argument(self._command)
+            command=commands.quote_argument(self._command)
             if self._command.upper() in commands.COMMANDS
             else "other",
         )
@@ -167,10 +167,10 @@ class CommandDispatcher:
         self.has_quit = True
         return OK
 
-    def _wait_for_signal(self, arguments: list[bytes]) -> DeferredResponse:
+    def _handle_blpop(self, arguments: list[bytes]) -> DeferredResponse:
         """Handle `BLPOP lock-signal:NAME seconds` by waiting for the lock to be free; 0 means no timeout."""
         signal, seconds = commands.require_argument_count(arguments, 2, "blpop")
-        lock = lock_of_signal(signal)
+        lock = lock_name_from_signal_key(signal)
         if lock is None:
             raise CommandError(
                 "ERR this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
@@ -215,7 +215,7 @@ class CommandDispatcher:
         keys, rest = arguments[2 : 2 + count], arguments[2 + count :]
         return self._start_request(partial(run_script, script, keys=keys, arguments=rest))
 
-    def _script_command(self, arguments: list[bytes]) -> Reply:
+    def _handle_script_command(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         match option, arguments[1:]:
             case b"LOAD", [script]:
@@ -225,7 +225,7 @@ class CommandDispatcher:
             case b"FLUSH", _:
                 self._scripts.flush()
                 return OK
-        raise CommandError(f"ERR SCRIPT {commands.format_argument(option)} is not supported here")
+        raise CommandError(f"ERR SCRIPT {commands.quote_argument(option)} is not supported here")
 
     # -- transactions ------------------------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class CommandDispatcher:
             self._respond(OK)
 
         return self._start_request(
-            lambda view: {name: _key_version(view, name) for name in names}, done
+            lambda view: {name: _fence_for_watch(view, name) for name in names}, done
         )
 
     def _unwatch(self, _arguments: list[bytes]) -> Reply:
@@ -254,10 +254,10 @@ class CommandDispatcher:
         self._queued, self._has_queue_error = [], False
         return OK
 
-    def _queue_command(self, queued: list[list[bytes]], request: list[bytes]) -> Reply:
+    def _queue_transaction_command(self, queued: list[list[bytes]], request: list[bytes]) -> Reply:
         if request[0].upper() not in commands.COMMANDS:
             raise CommandError(
-                f"ERR '{commands.format_argument(request[0])}' cannot be used in a transaction here"
+                f"ERR '{commands.quote_argument(request[0])}' cannot be used in a transaction here"
             )
         if len(queued) >= TRANSACTION_COMMANDS_MAX:
             raise CommandError(
@@ -281,14 +281,14 @@ class CommandDispatcher:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
 
         def transaction(view: KeyspaceView) -> Reply:
-            if any(_key_version(view, name) != before for name, before in watched.items()):
+            if any(_fence_for_watch(view, name) != before for name, before in watched.items()):
                 return NULL_ARRAY
             return [commands.execute_command(view, request) for request in queued]
 
         return self._start_request(transaction)
 
 
-def _key_version(view: KeyspaceView, name: bytes) -> int | None:
+def _fence_for_watch(view: KeyspaceView, name: bytes) -> int | None:
     """Return the version of a key for WATCH: the fencing token of its hold, or None if the key is free."""
     lock = view.get(name)
     return None if lock is None else lock.fence or 0
@@ -313,12 +313,12 @@ _CONNECTION_COMMANDS: Final[
 ] = {
     b"PING": CommandDispatcher._ping,
     b"QUIT": CommandDispatcher._quit,
-    b"BLPOP": CommandDispatcher._wait_for_signal,
+    b"BLPOP": CommandDispatcher._handle_blpop,
     b"SUBSCRIBE": CommandDispatcher._subscribe,
     b"UNSUBSCRIBE": CommandDispatcher._unsubscribe,
     b"EVAL": CommandDispatcher._eval,
     b"EVALSHA": CommandDispatcher._evalsha,
-    b"SCRIPT": CommandDispatcher._script_command,
+    b"SCRIPT": CommandDispatcher._handle_script_command,
     b"WATCH": CommandDispatcher._watch,
     b"UNWATCH": CommandDispatcher._unwatch,
     b"MULTI": CommandDispatcher._multi,

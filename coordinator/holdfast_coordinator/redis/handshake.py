@@ -24,7 +24,7 @@ REDIS_VERSION: Final = b"8.4.0"
 """The Redis version reported to clients; from 8.4 on they use SET IFEQ and DELEX instead of transactions."""
 
 
-class ClientHandshake:
+class ClientConnectionState:
     """The identity, client name and RESP version of one Redis connection.
 
     `certificate` is the verified TLS client certificate, if any. `node_count` is the size of the cluster.
@@ -63,11 +63,13 @@ class ClientHandshake:
             if self.identity is None:
                 raise CommandError("NOAUTH Authentication required.")
             can_access_all_keys = self.identity.can_access_all_keys(Right.ACQUIRE)
-            self._cached_caller = Caller(self.identity, self._owner, can_access_all_keys)
+            self._cached_caller = Caller(
+                self.identity, self._owner_display_name, can_access_all_keys
+            )
         return self._cached_caller
 
     @property
-    def _owner(self) -> str:
+    def _owner_display_name(self) -> str:
         """The owner shown in lock listings: the client's name, or else its library and address."""
         name = self._name.decode(errors="replace")
         if name:
@@ -148,7 +150,7 @@ class ClientHandshake:
         ]
         return b"\r\n".join(lines) + b"\r\n"
 
-    def _handle_client(self, arguments: list[bytes]) -> Reply:
+    def _handle_client_command(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         match option, arguments[1:]:
             case b"ID", []:
@@ -164,7 +166,7 @@ class ClientHandshake:
                 return OK
             case b"NO-EVICT" | b"NO-TOUCH", [_]:
                 return OK
-        raise CommandError(f"ERR CLIENT {commands.format_argument(option)} is not supported here")
+        raise CommandError(f"ERR CLIENT {commands.quote_argument(option)} is not supported here")
 
     def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -191,15 +193,15 @@ def _validate_client_name(text: bytes) -> bytes:
     return text
 
 
-HANDSHAKE_COMMANDS: Final[dict[bytes, Callable[[ClientHandshake, list[bytes]], Reply]]] = {
-    b"HELLO": ClientHandshake._handle_hello,
-    b"AUTH": ClientHandshake._handle_auth,
-    b"ECHO": ClientHandshake._handle_echo,
-    b"SELECT": ClientHandshake._handle_select,
-    b"INFO": ClientHandshake._handle_info,
-    b"CLIENT": ClientHandshake._handle_client,
-    b"COMMAND": ClientHandshake._describe_commands,
-    b"CONFIG": ClientHandshake._handle_config,
-    b"WAIT": ClientHandshake._handle_wait,
+HANDSHAKE_COMMANDS: Final[dict[bytes, Callable[[ClientConnectionState, list[bytes]], Reply]]] = {
+    b"HELLO": ClientConnectionState._handle_hello,
+    b"AUTH": ClientConnectionState._handle_auth,
+    b"ECHO": ClientConnectionState._handle_echo,
+    b"SELECT": ClientConnectionState._handle_select,
+    b"INFO": ClientConnectionState._handle_info,
+    b"CLIENT": ClientConnectionState._handle_client_command,
+    b"COMMAND": ClientConnectionState._describe_commands,
+    b"CONFIG": ClientConnectionState._handle_config,
+    b"WAIT": ClientConnectionState._handle_wait,
 }
 """The handlers of the connection setup commands, by command name."""

@@ -32,13 +32,13 @@ async def run_renewal_loop(node: NodePort, ttl_ms_max: int) -> None:
     """Periodically renew all Redis locks without a TTL, until cancelled."""
     while True:
         await asyncio.sleep(ttl_ms_max / 1000 / SCANS_PER_LEASE)
-        await renew_persistent_locks(node)
+        await renew_locks_without_ttl(node)
 
 
-async def renew_persistent_locks(node: NodePort) -> None:
+async def renew_locks_without_ttl(node: NodePort) -> None:
     """Renew the Redis locks without a TTL that no node has renewed recently."""
     due = []
-    for session in await _find_persistent_sessions(node):
+    for session in await _find_sessions_without_ttl(node):
         machine = await node.readable_table()
         if _is_renewal_due(machine, session):
             due.append(session)
@@ -48,7 +48,7 @@ async def renew_persistent_locks(node: NodePort) -> None:
         await asyncio.gather(*(node.submit(RenewSession(session)) for session in batch))
 
 
-async def _find_persistent_sessions(node: NodePort) -> list[str]:
+async def _find_sessions_without_ttl(node: NodePort) -> list[str]:
     names = list((await node.readable_table()).state.sessions)
     found = []
     for begin in range(0, len(names), SCAN_BATCH_SIZE):

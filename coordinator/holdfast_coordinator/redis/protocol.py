@@ -128,7 +128,7 @@ class RequestReader:
         """The number of buffered bytes that have not been parsed."""
         return len(self._buffer) - self._position
 
-    def parse_single(self, data: bytes) -> list[bytes] | None:
+    def parse_if_exactly_one_request(self, data: bytes) -> list[bytes] | None:
         """Parse `data` if it is exactly one request and nothing is buffered; otherwise return None."""
         if (
             self._arguments_left

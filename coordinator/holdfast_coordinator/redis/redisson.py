@@ -22,7 +22,7 @@ CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
 LATCH_PREFIX: Final = b"redisson_unlock_latch:"
 
 
-def lock_of_channel(channel: bytes) -> bytes | None:
+def lock_name_from_channel(channel: bytes) -> bytes | None:
     """Return the lock name for a Redisson channel, or None for any other channel."""
     if not channel.startswith(CHANNEL_PREFIX):
         return None
@@ -31,7 +31,7 @@ def lock_of_channel(channel: bytes) -> bytes | None:
     return name[1:-1] if name[:1] == b"{" and name.find(b"}") == len(name) - 1 else name
 
 
-def hash_increment(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def increment_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HINCRBY key field count` by changing the hold count of a reentrant lock."""
     name, field, increment = arguments
     lock = view.get(name)
@@ -47,16 +47,16 @@ def hash_increment(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return hold_count
 
 
-def hash_get(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def get_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HGET key field` by returning the owner's hold count, or None."""
     lock = view.get(arguments[0])
     hold_count = None if lock is None else _parse_hold_count(lock.text, arguments[1])
     return None if hold_count is None else b"%d" % hold_count
 
 
-def hash_exists(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HEXISTS key field` by returning 1 if `field` owns the lock."""
-    return int(hash_get(view, arguments) is not None)
+    return int(get_hold_count(view, arguments) is not None)
 
 
 def _parse_hold_count(text: bytes, field: bytes) -> int | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.node.batch_delay import ExpectedCallers
+from holdfast_coordinator.node.batch_delay import UpcomingRequestEstimate
 
 if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort, Submission
@@ -35,7 +35,7 @@ class RequestBatcher:
         """The submissions of the current batch, by tenant."""
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self.returning: Final = ExpectedCallers()
+        self.returning: Final = UpcomingRequestEstimate()
         self.latency_seconds = 0.0
 
     def submit(self, submission: Submission, tenant: str) -> None:
@@ -60,7 +60,7 @@ class RequestBatcher:
             self._timer = asyncio.get_running_loop().call_later(seconds, self._flush)
 
     def _flush(self) -> None:
-        self.returning.record_arrivals(self._count, has_waited=self._timer is not None)
+        self.returning.subtract_arrived_requests(self._count, has_waited=self._timer is not None)
         tenants, self._batches = self._batches, {}
         self._count, self._timer = 0, None
         for tenant, submissions in tenants.items():

@@ -63,7 +63,7 @@ ErrorCallback = Callable[[Exception], object]
 """A callback that receives the `CommandError` or internal error of a failed request."""
 
 
-class RequestContext:
+class SharedRequestServices:
     """The services shared by all Redis requests of a node; `new_session` generates an unguessable session id."""
 
     def __init__(
@@ -101,7 +101,7 @@ class PendingRequest(Submission):
 
     def __init__(
         self,
-        context: RequestContext,
+        context: SharedRequestServices,
         caller: Caller,
         request: Request,
         on_reply: ReplyCallback,
@@ -129,7 +129,7 @@ class PendingRequest(Submission):
         try:
             is_done = self._run_attempt()
         except HalfAppliedError:
-            self._waiting = asyncio.create_task(self._begin_after_apply())
+            self._waiting = asyncio.create_task(self._begin_when_table_readable())
         except Exception as error:  # noqa: BLE001 - every error must reach the client
             self._on_error(error)
         else:
@@ -142,7 +142,7 @@ class PendingRequest(Submission):
             self._waiting.cancel()
         if not self.is_answered:
             self.is_answered = True
-            self._record_latency("cancelled")
+            self._record_acquire_latency("cancelled")
             self._context.node.abandon(self)
 
     def respond(self, outcome: Outcome | Unknown) -> None:
@@ -150,7 +150,7 @@ class PendingRequest(Submission):
         self.is_answered = True
         self._context.batcher.returning.count += 1
         if type(outcome) is Granted:
-            self._record_latency("granted")
+            self._record_acquire_latency("granted")
             self._on_reply(self._reply)
             return
         if type(outcome) is Closed and outcome.released:
@@ -164,7 +164,7 @@ class PendingRequest(Submission):
                 return
         else:
             code = Code.UNKNOWN_OUTCOME if isinstance(refusal, Unknown) else refusal.code
-            self._record_latency(code)
+            self._record_acquire_latency(code)
             if not _is_conflict(refusal):
                 self._on_error(_to_command_error(refusal, wrote=wrote))
                 return
@@ -186,10 +186,10 @@ class PendingRequest(Submission):
             self._reply = self._request(view)
             operation = view.build_operation()
         except CommandError:
-            if self._is_fresh or not view.has_read:
+            if self._is_fresh or not view.has_read_lock_table:
                 raise
         else:
-            if operation is None and (self._is_fresh or not view.has_read):
+            if operation is None and (self._is_fresh or not view.has_read_lock_table):
                 return True
         self.operation = operation or _BARRIER
         self._submit()
@@ -210,17 +210,17 @@ class PendingRequest(Submission):
         try:
             enforce_rate_limits(context.rates, context.node.machine, operation)
         except Problem as problem:
-            self._record_latency(problem.code)
+            self._record_acquire_latency(problem.code)
             raise CommandError(f"ERR {problem.detail}") from None
 
-    def _record_latency(self, outcome: str) -> None:
+    def _record_acquire_latency(self, outcome: str) -> None:
         if type(self.operation) is Acquire:
             context = self._context
             metrics = context.metrics
             seconds = context.batcher.latency_seconds = metrics.now() - self._started_at
             metrics.observe_acquire(str(outcome), seconds)
 
-    async def _begin_after_apply(self) -> None:
+    async def _begin_when_table_readable(self) -> None:
         await self._context.node.readable_table()
         self._waiting = None
         self.begin()

@@ -117,9 +117,9 @@ def interpret_script(
     def call(values: list[Value]) -> list[Value]:
         budget.spend(4)
         try:
-            return [_to_lua(_execute_redis_call(view, values))]
+            return [_redis_reply_to_lua(_execute_redis_call(view, values))]
         except CommandError as error:
-            raise LuaError(str(error), _reply_table(b"err", str(error))) from None
+            raise LuaError(str(error), _make_status_or_error_table(b"err", str(error))) from None
 
     def protected_call(values: list[Value]) -> list[Value]:
         try:
@@ -133,14 +133,18 @@ def interpret_script(
     redis.items |= {
         b"call": call,
         b"pcall": protected_call,
-        b"status_reply": lambda values: [_reply_table(b"ok", _reply_text(values))],
-        b"error_reply": lambda values: [_reply_table(b"err", _reply_text(values))],
+        b"status_reply": lambda values: [
+            _make_status_or_error_table(b"ok", _require_string_argument(values))
+        ],
+        b"error_reply": lambda values: [
+            _make_status_or_error_table(b"err", _require_string_argument(values))
+        ],
         b"replicate_commands": lambda _: [True],
     }
     global_values = {} if script.names.isdisjoint(LIBRARY_NAMES) else build_library(budget)
     global_values |= {"redis": redis, "KEYS": Table([*keys]), "ARGV": Table([*arguments])}
     try:
-        return _to_reply(syntax.run_compiled(script, global_values, budget), 0)
+        return _lua_to_redis_reply(syntax.run_compiled(script, global_values, budget), 0)
     except LuaError as error:
         message = error.value.get(b"err") if isinstance(error.value, Table) else None
         if isinstance(message, bytes):
@@ -164,20 +168,20 @@ def _execute_redis_call(view: KeyspaceView, values: list[Value]) -> Reply:
     return execute_command(view, arguments)
 
 
-def _reply_text(values: list[Value]) -> str:
+def _require_string_argument(values: list[Value]) -> str:
     text = coerce_string(values[0]) if values else None
     if text is None:
         raise LuaError("redis.status_reply and redis.error_reply need a string argument")
     return text.decode(errors="replace")
 
 
-def _reply_table(name: bytes, text: str) -> Table:
+def _make_status_or_error_table(name: bytes, text: str) -> Table:
     table = Table()
     table.set(name, text.encode())
     return table
 
 
-def _to_lua(reply: Reply) -> Value:
+def _redis_reply_to_lua(reply: Reply) -> Value:
     if reply is None or isinstance(reply, NullArray):
         return False
     if isinstance(reply, int):
@@ -185,13 +189,13 @@ def _to_lua(reply: Reply) -> Value:
     if isinstance(reply, bytes):
         return reply
     if isinstance(reply, StatusReply):
-        return _reply_table(b"ok", reply.text)
+        return _make_status_or_error_table(b"ok", reply.text)
     if isinstance(reply, ErrorReply):
-        return _reply_table(b"err", reply.text)
-    return Table([_to_lua(each) for each in reply])
+        return _make_status_or_error_table(b"err", reply.text)
+    return Table([_redis_reply_to_lua(each) for each in reply])
 
 
-def _to_reply(value: Value, depth: int) -> Reply:
+def _lua_to_redis_reply(value: Value, depth: int) -> Reply:
     if depth > REPLY_DEPTH_MAX:
         raise LuaError(
             f"the script returns tables nested too deeply; the limit is {REPLY_DEPTH_MAX}"
@@ -211,5 +215,5 @@ def _to_reply(value: Value, depth: int) -> Reply:
             text = value.get(name)
             if isinstance(text, bytes):
                 return kind(text.decode(errors="replace"))
-        return [_to_reply(each, depth + 1) for each in value.array()]
+        return [_lua_to_redis_reply(each, depth + 1) for each in value.array()]
     return None

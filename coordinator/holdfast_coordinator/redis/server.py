@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
 from holdfast_coordinator.redis.connection import CommandDispatcher
-from holdfast_coordinator.redis.handshake import ClientHandshake
+from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.lease_renewal import run_renewal_loop
-from holdfast_coordinator.redis.requests import RequestContext
+from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.signals import ReleaseNotifier
-from holdfast_coordinator.redis.stream import RedisStream
+from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.http import HttpServer
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.server_certificates import ServerCertificate
+    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 
 BACKLOG: Final = 1024
 """The listen backlog of the Redis socket, the same as for HTTP."""
@@ -41,20 +41,24 @@ class RedisServer:
     """The server for the Redis clients of one node; call `close` before the node stops."""
 
     def __init__(
-        self, context: RequestContext, access: IdentityRegistry | None, nodes: int, ttl_ms_max: int
+        self,
+        context: SharedRequestServices,
+        access: IdentityRegistry | None,
+        nodes: int,
+        ttl_ms_max: int,
     ) -> None:
         self._context = context
         self._access = access
         self._nodes = nodes
         self._notifier = ReleaseNotifier(context.node)
         self._client_ids = itertools.count(1)
-        self._streams: set[RedisStream] = set()
+        self._streams: set[RedisConnectionProtocol] = set()
         self._renewal_task = asyncio.create_task(run_renewal_loop(context.node, ttl_ms_max))
         self._listener: connections.ConnectionListener | None = None
         self.port = 0
 
     async def open(
-        self, http: HttpServer, host: str, port: int, certificate: ServerCertificate | None
+        self, http: HttpServer, host: str, port: int, certificate: ReloadingServerTlsContext | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
         self._listener = connections.ConnectionListener(
@@ -73,10 +77,10 @@ class RedisServer:
         self._renewal_task.cancel()
         await asyncio.gather(self._renewal_task, return_exceptions=True)
 
-    def _create_stream(self) -> connections.AcceptedConnection:
-        return RedisStream(self._create_dispatcher)
+    def _create_stream(self) -> connections.SlotHoldingProtocol:
+        return RedisConnectionProtocol(self._create_dispatcher)
 
-    def _create_dispatcher(self, stream: RedisStream) -> CommandDispatcher:
+    def _create_dispatcher(self, stream: RedisConnectionProtocol) -> CommandDispatcher:
         self._streams.add(stream)
         stream.disconnected.add_done_callback(lambda _: self._streams.discard(stream))
         certificate = stream.transport.get_extra_info("peercert")
@@ -85,7 +89,7 @@ class RedisServer:
         return CommandDispatcher(
             self._context,
             self._notifier,
-            ClientHandshake(self._access, certificate, peer, number, self._nodes),
+            ClientConnectionState(self._access, certificate, peer, number, self._nodes),
             stream.disconnected,
             stream.respond,
             stream.send,
@@ -100,14 +104,16 @@ async def start_redis(
     *,
     machine_limits: Limits,
     access: IdentityRegistry | None = None,
-    certificate: ServerCertificate | None = None,
+    certificate: ReloadingServerTlsContext | None = None,
     nodes: int = 1,
 ) -> RedisServer:
     """Start a Redis server on `host` and `port` (0 for any free port), or raise `RedisListenError`.
 
     The server shares connection limits, tenant rate limits and metrics with `http`.
     """
-    context = RequestContext(node, http.metrics, http.rates, _generate_session_ids().__next__)
+    context = SharedRequestServices(
+        node, http.metrics, http.rates, _generate_session_ids().__next__
+    )
     server = RedisServer(context, access, nodes, machine_limits.ttl_ms_max)
     try:
         await server.open(http, host, port, certificate)

@@ -24,7 +24,7 @@ WAKE_GRACE_SECONDS: Final = 0.1
 """Time that a woken client has to take the lock before the next waiter is woken."""
 
 
-def lock_of_signal(signal: bytes) -> bytes | None:
+def lock_name_from_signal_key(signal: bytes) -> bytes | None:
     """Return the lock name for a `lock-signal:` key, or None for any other key."""
     return LOCK_PREFIX + signal[len(SIGNAL_PREFIX) :] if signal.startswith(SIGNAL_PREFIX) else None
 

@@ -13,7 +13,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.protocol.wrong_port import wrong_port_response
-from holdfast_coordinator.http.server.connections import AcceptedConnection
+from holdfast_coordinator.http.server.connections import SlotHoldingProtocol
 from holdfast_coordinator.redis import protocol
 
 if TYPE_CHECKING:
@@ -33,13 +33,15 @@ RESPONSE_SECONDS_MAX: Final = 30.0
 """Timeout for a client to read its responses once the write buffer is full."""
 
 
-class RedisStream(asyncio.Protocol, AcceptedConnection):
+class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
     """The asyncio protocol of one Redis connection.
 
     `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.
     """
 
-    def __init__(self, create_dispatcher: Callable[[RedisStream], CommandDispatcher]) -> None:
+    def __init__(
+        self, create_dispatcher: Callable[[RedisConnectionProtocol], CommandDispatcher]
+    ) -> None:
         self._create_dispatcher = create_dispatcher
         self._dispatcher = cast("CommandDispatcher", None)
         self._reader = protocol.RequestReader()
@@ -64,7 +66,7 @@ class RedisStream(asyncio.Protocol, AcceptedConnection):
     def data_received(self, data: bytes) -> None:
         """Start a single complete request at once if the connection is idle, or else buffer the bytes."""
         if not (self._is_busy or self._is_write_paused):
-            request = self._reader.parse_single(data)
+            request = self._reader.parse_if_exactly_one_request(data)
             if request is not None:
                 self._is_busy = self._is_dispatching = True
                 self._dispatcher.handle_request(request)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis.protocol import PushMessage
-from holdfast_coordinator.redis.redisson import lock_of_channel
+from holdfast_coordinator.redis.redisson import lock_name_from_channel
 from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Subscriptions:
         """
         keys = {}
         for channel in channels:
-            lock = lock_of_channel(channel)
+            lock = lock_name_from_channel(channel)
             if lock is None:
                 raise CommandError(
                     "ERR this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"

@@ -29,7 +29,7 @@ from holdfast.table.operations import Acquire, CloseSession, ReplaceHold, SetLea
 from holdfast.table.records import Closure, Hold
 from holdfast.table.table import holds_on, remaining_lease_ms
 from holdfast.table.validation import FORBIDDEN_CHARACTERS
-from holdfast.table.values import Value
+from holdfast.table.values import ImmutableRecord
 from holdfast_coordinator.access import Right
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class CommandError(Exception):
     """A Redis command failed; the message starts with a Redis error code such as `ERR`."""
 
 
-class Caller(Value, frozen=True):
+class Caller(ImmutableRecord, frozen=True):
     """A Redis client's identity and owner name; `can_access_all_keys` is true if it may acquire every key."""
 
     identity: Identity
@@ -61,7 +61,7 @@ class Caller(Value, frozen=True):
     can_access_all_keys: bool = False
 
 
-class KeyState(Value, frozen=True):
+class KeyState(ImmutableRecord, frozen=True):
     """The state of a held key as a Redis client sees it.
 
     `remaining_ms` is None without a TTL. `hold` is None if the lock was not acquired through the Redis port.
@@ -92,7 +92,7 @@ class KeyspaceView:
         self._has_read_ttl = False
 
     @property
-    def has_read(self) -> bool:
+    def has_read_lock_table(self) -> bool:
         """Whether the request has read the lock table."""
         return bool(self._original)
 
@@ -119,27 +119,27 @@ class KeyspaceView:
 
     def set(self, name: bytes, text: bytes, ttl_ms: int | None) -> None:
         """Set a key's value and TTL (None for no expiry), replacing its current Redis holder."""
-        key = self._load_for_write(name)
+        key = self._authorize_write_and_load_key(name)
         lock = self._current[key]
         if lock is None:
             try:
-                fields.validate_new_key("key", key)
+                fields.validate_key_to_acquire("key", key)
             except Problem as problem:
                 raise CommandError(f"ERR {problem.detail}") from None
         encode_lock_value(text, "")  # rejects a value that is too long to store
         hold = None if lock is None else lock.hold
-        self._write(key, KeyState(text, self._clamp_ttl(ttl_ms), hold=hold))
+        self._write(key, KeyState(text, self._validate_and_clamp_ttl(ttl_ms), hold=hold))
 
     def expire(self, name: bytes, ttl_ms: int | None) -> None:
         """Set the TTL of a held key; None removes its expiry."""
-        key = self._load_for_write(name)
+        key = self._authorize_write_and_load_key(name)
         lock = self._current[key]
         if lock is not None:
-            self._write(key, replace(lock, remaining_ms=self._clamp_ttl(ttl_ms)))
+            self._write(key, replace(lock, remaining_ms=self._validate_and_clamp_ttl(ttl_ms)))
 
     def delete(self, name: bytes) -> bool:
         """Delete a key and return whether it was held."""
-        key = self._load_for_write(name)
+        key = self._authorize_write_and_load_key(name)
         if self._current[key] is None:
             return False
         self._write(key, None)
@@ -155,7 +155,7 @@ class KeyspaceView:
             return None
         first, lock = before[keys[0]], current[keys[0]]
         hold = None if first is None else first.hold
-        if len(keys) > 1 and not self._is_one_lock(keys, hold, lock):
+        if len(keys) > 1 and not self._keys_share_hold_value_and_ttl(keys, hold, lock):
             raise CommandError(
                 "ERR one request changes one lock: set free keys to the same value and TTL, or change the keys of a "
                 "single lock; send a separate request for each lock"
@@ -176,7 +176,9 @@ class KeyspaceView:
         deadline_ms = first.deadline_ms if first is not None and self._has_read_ttl else None
         return SetLease(hold.session, hold.token, ttl_ms, deadline_ms)
 
-    def _is_one_lock(self, keys: tuple[str, ...], hold: Hold | None, lock: KeyState | None) -> bool:
+    def _keys_share_hold_value_and_ttl(
+        self, keys: tuple[str, ...], hold: Hold | None, lock: KeyState | None
+    ) -> bool:
         """Return whether all keys shared one hold (or were free) and now have the same value and TTL."""
         for key in keys:
             before = self._original[key]
@@ -195,7 +197,7 @@ class KeyspaceView:
         """Return the lease for a key: its TTL, or the maximum lease, which `lease_renewal` renews, if it has none."""
         return self._state.limits.ttl_ms_max if lock.remaining_ms is None else lock.remaining_ms
 
-    def _clamp_ttl(self, ttl_ms: int | None) -> int | None:
+    def _validate_and_clamp_ttl(self, ttl_ms: int | None) -> int | None:
         limits = self._state.limits
         if ttl_ms is None:
             return None
@@ -213,7 +215,7 @@ class KeyspaceView:
 
     # -- the table ---------------------------------------------------------------------------------------------------------
 
-    def _load_for_write(self, name: bytes) -> str:
+    def _authorize_write_and_load_key(self, name: bytes) -> str:
         """Load a key and return its decoded name, or raise `CommandError` if the caller may not modify it."""
         key = self._visible.get(name) or _decode_key(name)
         caller = self._caller

@@ -16,15 +16,15 @@ from holdfast.table.outcomes import UNCLEAN
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.table import Record
+    from holdfast.table import EventRecord
     from holdfast_jepsen.history import History, Operation
 
 
-def check(history: History, story: Mapping[int, Record]) -> list[str]:
+def check(history: History, story: Mapping[int, EventRecord]) -> list[str]:
     """`story`: each revision that a watcher saw."""
     asked = {each.token: each for each in history.operations if each.kind == "acquire"}
     found: list[str] = []
-    unclean: dict[str, Record] = {}
+    unclean: dict[str, EventRecord] = {}
     """By key: how its last hold ended, if that was unclean and nobody has resolved it."""
     before = 0
     for revision in sorted(story):
@@ -45,7 +45,7 @@ def check(history: History, story: Mapping[int, Record]) -> list[str]:
     return found
 
 
-def _wrong(grant: Record, end: Record, asked: Mapping[int, Operation]) -> str:
+def _wrong(grant: EventRecord, end: EventRecord, asked: Mapping[int, Operation]) -> str:
     last, new = asked.get(end.token), asked.get(grant.token)
     if new is not None and new.require_clean and end.token > new.horizon:
         return f"asked for a clean one, and token {end.token} was {end.ended}"

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS, parse_members
+from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS, decode_members_entry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -40,7 +40,7 @@ class Configurations:
         """By the last configuration that is committed."""
         return self.committed[-1].voters if self.committed else self.founders
 
-    def is_settled(self, highest_committed: int) -> bool:
+    def is_request_acknowledged(self, highest_committed: int) -> bool:
         """Whether no log can hold a change that is not decided yet."""
         return all(index <= highest_committed for index, _ in self.entries)
 
@@ -57,18 +57,18 @@ class Configurations:
             if (known := self._voters_at.get((index, term))) is not None:
                 return known
             if command[:1] == ENTRY_MEMBERS:
-                return parse_members(index, command).voters
+                return decode_members_entry(index, command).voters
         first = journal[0][1]
         earlier = [each for each in self.committed if each.index <= first]
         return earlier[-1].voters if earlier else self.founders
 
     def on_append(self, index: int, term: int, command: bytes) -> None:
         """Anybody appends an entry that names the members."""
-        self.entries.setdefault((index, term), parse_members(index, command))
+        self.entries.setdefault((index, term), decode_members_entry(index, command))
 
     def on_commit(self, index: int, command: bytes) -> None:
         """An entry that names the members is committed, for the first time anywhere."""
-        self.committed.append(parse_members(index, command))
+        self.committed.append(decode_members_entry(index, command))
 
     def on_proposal(
         self,
@@ -78,12 +78,12 @@ class Configurations:
         commit_term: int,
         commit_index: int,
         term: int,
-        has_entry: Callable[[str, int], bool],
+        log_matches_up_to: Callable[[str, int], bool],
         is_down: Callable[[str], bool],
     ) -> None:
         """`leader` has appended one, the last in its log, which is `journal`."""
         command, index, _ = journal[-1]
-        after = parse_members(index, command)
+        after = decode_members_entry(index, command)
         rest = _Without(journal)
         before = self.of_log(rest)
         what = f"{leader} changes the members in entry {index} of term {term}"
@@ -98,7 +98,7 @@ class Configurations:
             self._violated(f"{what}, and has no vote in it itself")
         joined = max((i for i, _ in self.entries if i < index), default=0)
         for name in sorted(after.voters - before):
-            if not has_entry(name, joined):
+            if not log_matches_up_to(name, joined):
                 self._violated(f"{what}, and {name} gets a vote before it has caught up")
         if 2 * sum(map(is_down, after.voters)) >= len(after.voters) and before - after.voters:
             self._violated(f"{what}, and no majority of {sorted(after.voters)} is there")

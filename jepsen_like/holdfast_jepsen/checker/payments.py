@@ -65,7 +65,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
     """Check every order and count the final states."""
     audit = Audit()
     for each in orders:
-        found = (*_check_books(each), *_check_state(each), *_check_results(each))
+        found = (*_check_books(each), *_check_backup_invariants(each), *_check_results(each))
         audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
         kind = "collects" if each.order.action == COLLECT else "refunds"
         audit.counts[f"{kind} {(each.closed or DECLINED).replace('_', ' ')}"] += 1
@@ -100,7 +100,7 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"its requests carried {len(each.idempotency_keys)} different idempotency keys"
 
 
-def _check_state(each: Evidence) -> Iterator[str]:
+def _check_backup_invariants(each: Evidence) -> Iterator[str]:
     if each.closed == "done" and each.booked is None:
         yield "it is listed as done, but is not in the ledger"
     if each.closed != "done" and references(each.outcomes):

@@ -23,7 +23,7 @@ from holdfast_coordinator.raft.core.messages import (
     Append,
     Vote,
     VoteRequest,
-    parse_admission,
+    decode_directory_admission_entry,
 )
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_jepsen.checker.configurations import Configurations
@@ -202,7 +202,7 @@ class RaftInvariants:
             return  # the first of a log, or what stands there in place of a snapshot
         known = self.commands.setdefault((index, term), (command, previous))
         if command[:1] == ENTRY_ADMIT:
-            admitted, _ = parse_admission(command)
+            admitted, _ = decode_directory_admission_entry(command)
             self.admitted_in.setdefault(admitted, term)
             self._nodes[admitted].lost = _Log()
         if command[:1] == ENTRY_MEMBERS:
@@ -226,7 +226,7 @@ class RaftInvariants:
                 commit_term=shield.term_at(engine.journal, commit),
                 commit_index=commit,
                 term=term,
-                has_entry=lambda name, index: self._has(name, index, term),
+                log_matches_up_to=lambda name, index: self._has(name, index, term),
                 is_down=self._is_down,
             )
 

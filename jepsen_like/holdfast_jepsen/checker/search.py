@@ -143,19 +143,19 @@ def _with(placed: Placed, number: int) -> Placed:
     return before + more, others >> more
 
 
-class _Entry:
+class _LogEntrySchema:
     """A call or a return in the list of what is not yet placed."""
 
     __slots__ = ("at", "before", "call", "next", "number", "partner")
 
-    def __init__(self, at: int, number: int, partner: _Entry | None = None) -> None:
+    def __init__(self, at: int, number: int, partner: _LogEntrySchema | None = None) -> None:
         self.at = at
         self.number = number
         self.partner = partner
         """Of a call: its return."""
         self.call = partner is not None
-        self.before: _Entry | None = None
-        self.next: _Entry | None = None
+        self.before: _LogEntrySchema | None = None
+        self.next: _LogEntrySchema | None = None
 
 
 def search(model: Model, steps_max: int) -> Found:
@@ -166,7 +166,7 @@ def search(model: Model, steps_max: int) -> Found:
     state, steps = model.begin, 0
     placed: Placed = (0, 0)
     seen: set[tuple[Placed, State]] = set()
-    stack: list[tuple[_Entry, State, Placed, bool]] = []
+    stack: list[tuple[_LogEntrySchema, State, Placed, bool]] = []
     best, stuck = rest.count + 1, 0
     entry = head.next
     while rest.count:
@@ -202,22 +202,22 @@ def search(model: Model, steps_max: int) -> Found:
     return Found("ok", steps, tuple(claims[entry.number] for entry, *_ in stack))
 
 
-def _linked(claims: list[Claim]) -> _Entry:
+def _linked(claims: list[Claim]) -> _LogEntrySchema:
     """Calls and returns in the order of time, behind an entry that is neither."""
     entries = []
     for number, claim in enumerate(claims):
-        partner = _Entry(claim.returned, number)
-        entries += [_Entry(claim.called, number, partner), partner]
+        partner = _LogEntrySchema(claim.returned, number)
+        entries += [_LogEntrySchema(claim.called, number, partner), partner]
     # At the same instant calls stand first: then the two are concurrent.
     entries.sort(key=lambda entry: (entry.at, not entry.call, entry.number))
-    head = before = _Entry(-1, -1)
+    head = before = _LogEntrySchema(-1, -1)
     for entry in entries:
         before.next, entry.before = entry, before
         before = entry
     return head
 
 
-def _lift(call: _Entry) -> None:
+def _lift(call: _LogEntrySchema) -> None:
     for each in (call, call.partner):
         assert each is not None
         assert each.before is not None
@@ -226,7 +226,7 @@ def _lift(call: _Entry) -> None:
             each.next.before = each.before
 
 
-def _unlift(call: _Entry) -> None:
+def _unlift(call: _LogEntrySchema) -> None:
     for each in (call.partner, call):
         assert each is not None
         assert each.before is not None

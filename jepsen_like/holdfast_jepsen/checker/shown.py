@@ -10,14 +10,14 @@ from itertools import chain
 from statistics import median_low
 from typing import TYPE_CHECKING
 
-from holdfast.table.top import TopKeys, TopSessions
+from holdfast.table.top import TopKeysSearch, TopSessionsSearch
 from holdfast.table.views import explain_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.table.records import Hold
-    from holdfast.table.scanning import Scan
+    from holdfast.table.scanning import KeyPageScan
     from holdfast.table.state import State
 
 
@@ -28,7 +28,7 @@ def in_use(state: State) -> list[str]:
     return sorted({*held, *waited})
 
 
-def wrong_page(state: State, page: Scan, after: str | None) -> str | None:
+def wrong_page(state: State, page: KeyPageScan, after: str | None) -> str | None:
     """A page of a listing, complete in this moment: no key is missing up to where the next one begins."""
     end = page.following
     expected = [each for each in in_use(state) if each > (after or "") and (not end or each <= end)]
@@ -47,11 +47,11 @@ def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
     # Of one request that waits for two keys, either may come first.
     waited = {key: (0, -len(queue), min(queue)) for key, queue in state.queues.items()}
     for by, ranks in (("held", held), ("waiters", {**held, **waited})):
-        keys = TopKeys(by, ("",), limit, per_step)  # type: ignore[arg-type]
+        keys = TopKeysSearch(by, ("",), limit, per_step)  # type: ignore[arg-type]
         while not keys.step(state):
             pass
         yield from _differs(f"the first keys by {by}", keys.keys, ranks, limit)
-    sessions = TopSessions(lambda session: session.ttl_ms > 0, limit, per_step)
+    sessions = TopSessionsSearch(lambda session: session.ttl_ms > 0, limit, per_step)
     while not sessions.step(state):
         pass
     waiters = (each.session for each in state.waiters.values())

@@ -13,19 +13,21 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from holdfast.table import Record
+    from holdfast.table import EventRecord
     from holdfast_jepsen.history import History
 
 ENDED = {"release": "released", "complete": "completed", "force": "forced"}
 
 
-def check(history: History, story: Mapping[int, Record], *, has_gaps: bool = True) -> list[str]:
+def check(
+    history: History, story: Mapping[int, EventRecord], *, has_gaps: bool = True
+) -> list[str]:
     """`story`: each revision that a watcher saw. Without gaps, all that happened since the first of them stands in it, though not
     under numbers that follow each other: it was asked for key by key."""
     found: list[str] = []
     revisions = sorted(story) if has_gaps else None
-    granted: dict[int, Record] = {}
-    ended: dict[int, Record] = {}
+    granted: dict[int, EventRecord] = {}
+    ended: dict[int, EventRecord] = {}
     highest = 0
     for revision in sorted(story):
         record = story[revision]
@@ -73,7 +75,7 @@ def _is_whole(first: int, last: int, revisions: Sequence[int] | None) -> bool:
 def _grant_may_be_missing(
     token: int,
     tokens: Sequence[int],
-    granted: Mapping[int, Record],
+    granted: Mapping[int, EventRecord],
     revisions: Sequence[int] | None,
 ) -> bool:
     """Tokens rise: this grant stands between those of the tokens beside it, where a watcher may have missed something."""
@@ -91,7 +93,7 @@ def _grant_may_be_missing(
 class _Later:
     """Whoever knows of a grant knows of every end that had been answered when it was asked for."""
 
-    def __init__(self, history: History, granted: Mapping[int, Record]) -> None:
+    def __init__(self, history: History, granted: Mapping[int, EventRecord]) -> None:
         asked = sorted(
             (each.called, granted[each.token].revision)
             for each in history.operations

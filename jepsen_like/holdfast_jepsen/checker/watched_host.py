@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.table import check_invariants
 from holdfast.table.outcomes import Granted
-from holdfast_coordinator.raft.ports import UNFINISHED, Unfinished
+from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Sequence
@@ -42,7 +42,7 @@ class WatchedHost:
         self.on_peer_connected = node.on_peer_connected
         self.on_leader = node.on_leader
 
-    def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | Unfinished:
+    def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         if index != self._unfinished:
             if index <= self._expected:
                 self._watch.violated(f"{self._server.name} applied entry {index} twice")

@@ -21,7 +21,7 @@ from holdfast.connection.http import HttpTransport
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.runtime.clock import BootClock
 from holdfast.stores import base as stores
-from holdfast.stores.address import open_store, parse_store
+from holdfast.stores.address import create_store_transport, parse_store_address
 from holdfast_jepsen.history import Belief, History, Lease, Operation, Seen
 from holdfast_jepsen.live.clock import ClientClock
 from holdfast_jepsen.live.cluster import session_ref
@@ -82,13 +82,13 @@ class KeptHistory(History):
                 if still_open[number] != row:
                     still_open[number] = row
                     lines += json.dumps({"type": kind, "number": number, **row}) + "\n"
-                if _is_final(items[number], now) or number < len(items) - OPEN_MAX:
+                if _is_permanent_failure(items[number], now) or number < len(items) - OPEN_MAX:
                     del still_open[number]
         if lines:
             os.write(self._file, lines.encode())
 
 
-def _is_final(item: Any, now: int) -> bool:
+def _is_permanent_failure(item: Any, now: int) -> bool:
     if isinstance(item, Operation):
         return item.returned is not None  # what was unknown may be answered after all
     return isinstance(item, Lease) or item.ended < now
@@ -133,12 +133,12 @@ class LiveClient(Client):
     ) -> None:
         clock = BootClock() if rate == 1.0 else ClientClock(rate)
         self.rate = rate
-        store = parse_store(urls)
+        store = parse_store_address(urls)
         self._world = world
         self._kept = history
         self._transport: Transport
         if store is not None:
-            self._transport = open_store(store, clock, rng.random)
+            self._transport = create_store_transport(store, clock, rng.random)
         else:
             plain = HttpTransport(clock=clock)
             self._transport = StreamTransport(plain, clock) if rng.chance(0.5) else plain

@@ -11,7 +11,7 @@ import itertools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import Record
+from holdfast.table import EventRecord
 from holdfast_jepsen.checker import linearizability, orders, story
 from holdfast_jepsen.history import History
 from holdfast_jepsen.sim.world import SECOND
@@ -39,7 +39,7 @@ class Afterwards:
 
     failures: Sequence[str] = ()
     doubts: Sequence[str] = ()
-    told: Mapping[int, Record] = field(default_factory=dict)
+    told: Mapping[int, EventRecord] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ class Judgement:
 def judge(
     history: History,
     *,
-    told: Mapping[int, Record],
+    told: Mapping[int, EventRecord],
     failures: Sequence[str],
     missing: Sequence[str],
     planned: Counter[str],
@@ -94,7 +94,7 @@ def judge(
     return Judgement(answer, found + doubts, rates, tuple(culprits), tuple(illegal))
 
 
-def _since(history: History, told: Mapping[int, Record]) -> History:
+def _since(history: History, told: Mapping[int, EventRecord]) -> History:
     """Without what is older than the event log: it is bounded, and a long run fills it."""
     first = min((each.token for each in told.values() if each.kind == "granted"), default=0)
     return History([each for each in history.operations if each.token >= first])
@@ -152,9 +152,9 @@ async def agreement(
 
 async def story_of(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
-) -> tuple[dict[int, Record], list[str]]:
+) -> tuple[dict[int, EventRecord], list[str]]:
     """(what each node tells that has happened, by revision; sentences, where two tell different stories)"""
-    told: dict[int, Record] = {}
+    told: dict[int, EventRecord] = {}
     found: list[str] = []
     for name in cluster.names:
         for key in keys:
@@ -168,7 +168,7 @@ async def story_of(
                     found.append(f"{name} does not tell the history of {key}")
                     break
                 for row in page["records"]:
-                    record = Record(**{**row, "keys": tuple(row["keys"])})
+                    record = EventRecord(**{**row, "keys": tuple(row["keys"])})
                     known = told.setdefault(record.revision, record)
                     if known != record:
                         found.append(

@@ -14,7 +14,7 @@ import contextlib
 from collections import Counter
 from typing import TYPE_CHECKING, Self
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live.network import CLIENTS, Link, Unavailable
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Proxies:
     def __init__(self, names: Sequence[str], *, one_port: bool = False) -> None:
         """`one_port`: a server of another kind listens for its clients where it listens for its peers."""
         self._names = tuple(names)
-        ports = free_ports(2 * len(names))
+        ports = find_free_ports(2 * len(names))
         self._http = {name: ports.pop() for name in names}
         self._raft = self._http if one_port else {name: ports.pop() for name in names}
         self._led: dict[str, str] = {}

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
-from holdfast.stores.capabilities import Calls
+from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
@@ -210,7 +210,10 @@ async def _on_store(stage: _Stage) -> LiveOutcome:
     _empty(stage.directory)
     async with contextlib.AsyncExitStack() as stack:
         store = await stack.enter_async_context(stores.running(options.store, stage.directory))
-        if stage.payments is not None and store.address.capabilities.calls is Calls.LOCKS:
+        if (
+            stage.payments is not None
+            and store.address.capabilities.calls is SupportedOperations.LOCKS
+        ):
             raise Unavailable(
                 f"the workload {options.workload} needs done records; use a cluster, postgresql or sqlite"
             )

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.stores.address import parse_store
+from holdfast.stores.address import parse_store_address
 from holdfast.stores.capabilities import Fencing
 from holdfast_jepsen.live.cluster import ends_with_us
 from holdfast_jepsen.live.network import Unavailable
@@ -97,7 +97,7 @@ async def running(asked: str, directory: Path) -> AsyncIterator[Store]:
 
 def _parsed(address: str) -> StoreAddress:
     try:
-        store = parse_store(address)
+        store = parse_store_address(address)
     except ModuleNotFoundError as error:
         raise Unavailable(str(error)) from error
     if store is None:

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from holdfast.stores.address import parse_store
+from holdfast.stores.address import parse_store_address
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld
 from holdfast_jepsen.live.ledger import shop_for
 from holdfast_jepsen.live.payments import LiveProcess
@@ -75,7 +75,7 @@ async def work(specification: Specification) -> NoReturn:
     world = RealWorld(specification.began_ns)
     path = Path(specification.history)
     history = KeptHistory(path)
-    on_store = parse_store(specification.urls) is not None
+    on_store = parse_store_address(specification.urls) is not None
     mix = mix_of(specification.workload, specification.seed, on_store=on_store)
     client = LiveClient(
         specification.name,

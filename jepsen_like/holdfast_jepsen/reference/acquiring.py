@@ -31,7 +31,7 @@ def acquire(model: Model, origin: Origin, op: Acquire) -> None:
     known = named(model, op.session, op.request_id) if session else None
     if known is not None:
         repeat(model, origin, op, known, body)
-    elif session and (session.implicit or is_settled(session, op.request_id)):
+    elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
         model.say(origin, refused("conflict"))
     else:
         fresh(model, origin, op, session, body)
@@ -45,7 +45,7 @@ def named(model: Model, session: str, name: int | str | None) -> ModelRequest | 
     return None
 
 
-def is_settled(session: ModelSession, name: int | str | None) -> bool:
+def is_request_acknowledged(session: ModelSession, name: int | str | None) -> bool:
     return isinstance(name, int) and name <= session.settled
 
 
@@ -53,7 +53,7 @@ def settle(model: Model, session: ModelSession, settled: int) -> None:
     session.settled = max(session.settled, settled)
     for request in model.requests:
         ours = request.session == session.name and not request.forgotten
-        if ours and is_settled(session, request.name):
+        if ours and is_request_acknowledged(session, request.name):
             request.forgotten = True
             if request.status == "waiting":
                 request.status = "refused"
@@ -94,7 +94,7 @@ def fresh(
     queued = any(model.queue(key) for key in op.keys)
     open_to_it = not queued and all(model.free(key, op.terms) for key in op.keys)
     if open_to_it:
-        refusal = model.check_grant(request)
+        refusal = model.check_options_allow_grant(request)
     else:
         refusal = not_to_be_had(model, op) or deadlock(model, origin, op, session, request)
     if refusal is None and (limit := limit_reached(model, request, open_to_it)) is not None:
@@ -121,7 +121,7 @@ def fresh(
 def not_to_be_had(model: Model, op: Acquire) -> Refused | None:
     for key in op.keys:
         closure = model.closure(key)
-        if closure is not None and (refusal := model.check_closure(closure, op.terms)):
+        if closure is not None and (refusal := model.check_closed_key_refusal(closure, op.terms)):
             return refusal
         running = [attempts.digest_for(key, r.terms) for r in model.holding(key)]
         if refusal := attempts.mismatch(attempts.digest_for(key, op.terms), *running):

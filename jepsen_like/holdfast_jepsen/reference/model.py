@@ -18,6 +18,7 @@ from holdfast.table import (
     Completed,
     CompleteKeys,
     Entry,
+    EventRecord,
     ForceRelease,
     ForceReleased,
     ForceReleaseWithin,
@@ -27,7 +28,6 @@ from holdfast.table import (
     Origin,
     Outcome,
     Passed,
-    Record,
     Refused,
     Release,
     Released,
@@ -136,7 +136,7 @@ class Model(Table):
                 if record.by == "done":
                     revision, when = len(self.event_log) + 1, (self.now, self.wall)
                     self.event_log.append(
-                        Record(revision, "forgotten", *when, record.token, (record.key,))
+                        EventRecord(revision, "forgotten", *when, record.token, (record.key,))
                     )
                 self.promote()
 

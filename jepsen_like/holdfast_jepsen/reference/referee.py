@@ -16,7 +16,7 @@ from holdfast_jepsen.reference.waits import is_a_circle
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from holdfast.table import Counts, Limits, Machine, Origin, Outcome
+    from holdfast.table import Limits, LockTableStatistics, Machine, Origin, Outcome
 
 SWEEP_EVERY: Final = 16
 """Entries after which the model drops what nobody asks for any more."""
@@ -112,5 +112,5 @@ class Referee:
             )
 
 
-def _of(counts: Counts, names: Iterable[str]) -> dict[str, int]:
+def _of(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:
     return {name: getattr(counts, name) for name in names}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from holdfast.table import Record, Resolved
+from holdfast.table import EventRecord, Resolved
 from holdfast_jepsen.reference.attempts import check_room
 from holdfast_jepsen.reference.records import ModelClosure, refused
 
@@ -60,7 +60,7 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
 
 
 def _mark_resolved(table: Table, op: Resolve) -> bool:
-    if not table.is_unclean(op.key) or table.last[op.key].token != op.token:
+    if not table.has_unresolved_unclean_end(op.key) or table.last[op.key].token != op.token:
         return False
     table.last[op.key] = replace(table.last[op.key], resolved=True)
     return True
@@ -69,7 +69,7 @@ def _mark_resolved(table: Table, op: Resolve) -> bool:
 def _log(table: Table, op: Resolve, ended: Any, context: str | None = None) -> None:
     revision = len(table.event_log) + 1
     table.event_log.append(
-        Record(
+        EventRecord(
             revision,
             "resolved",
             table.now,

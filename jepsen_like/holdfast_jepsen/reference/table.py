@@ -8,13 +8,13 @@ from typing import Any
 from holdfast import wire
 from holdfast.table import (
     ClosedView,
+    EventRecord,
     Granted,
     Holder,
     Limits,
     Origin,
     Outcome,
     Previous,
-    Record,
     Refused,
     StoredCheckpoint,
     Terms,
@@ -42,7 +42,7 @@ class Table:
     """Keys whose checkpoint a failed hold left, oldest first."""
     last: dict[str, Previous] = field(default_factory=dict)
     endings: list[ModelRequest] = field(default_factory=list)
-    event_log: list[Record] = field(default_factory=list)
+    event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     out: list[tuple[Origin, Outcome]] = field(default_factory=list)
 
@@ -103,7 +103,7 @@ class Table:
             self.now - r.granted_at,
         )
 
-    def closed_view(self, closure: ModelClosure) -> ClosedView:
+    def build_closed_key_view(self, closure: ModelClosure) -> ClosedView:
         left = None if closure.deadline is None else closure.deadline - self.now
         by: Any = closure.by
         ended: Any = closure.ended
@@ -111,9 +111,9 @@ class Table:
 
     def closed(self, closure: ModelClosure) -> Refused:
         code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
-        return refused(code, closed=self.closed_view(closure))
+        return refused(code, closed=self.build_closed_key_view(closure))
 
-    def check_closure(self, closure: ModelClosure, terms: Terms) -> Refused | None:
+    def check_closed_key_refusal(self, closure: ModelClosure, terms: Terms) -> Refused | None:
         """Return the refusal of a request for a closed key, or None if the request may wait."""
         if closure.by == "delay" or attempts.recovers(closure, terms):
             return None
@@ -127,18 +127,18 @@ class Table:
     def is_unfinished(self, key: str) -> bool:
         return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
 
-    def is_unclean(self, key: str) -> bool:
+    def has_unresolved_unclean_end(self, key: str) -> bool:
         last = self.last.get(key)
         if last is None or last.resolved:
             return False
         return last.ended in UNCLEAN if last.unclean is None else last.unclean
 
-    def check_grant(self, request: ModelRequest) -> Refused | None:
+    def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
         """Return why a request is refused although its keys are open, or None."""
         if request.terms.attempt:
             return attempts.check_room(self, request.work_keys, wire.RESULT_BYTES_MAX)
         for key in request.keys:
-            if request.terms.require_clean and self.is_unclean(key):
+            if request.terms.require_clean and self.has_unresolved_unclean_end(key):
                 last = self.last[key]
                 view = ClosedView(key, "in_doubt", last.token, last.ended, None)
                 return refused("in_doubt", closed=view)
@@ -166,7 +166,7 @@ class Table:
             heads = all(self.queue(key)[0] is request for key in request.keys)
             if not heads or not all(self.free(key, request.terms) for key in request.keys):
                 continue
-            refusal = self.check_grant(request)
+            refusal = self.check_options_allow_grant(request)
             if refusal is None:
                 self.say(request.origin, self.grant(request))
             else:
@@ -218,7 +218,7 @@ class Table:
     def happened(self, kind: Any, r: ModelRequest, **more: Any) -> None:
         what = (r.token, r.keys, r.owner, r.context, r.terms.mode, r.terms.limit)
         revision = len(self.event_log) + 1
-        self.event_log.append(Record(revision, kind, self.now, self.wall, *what, **more))
+        self.event_log.append(EventRecord(revision, kind, self.now, self.wall, *what, **more))
 
     # --- ending -------------------------------------------------------------------------------------------------------
 
@@ -267,7 +267,7 @@ class Table:
         failed, lost = outcome in FAILURES, how in UNCLEAN
         if not failed and not lost:
             return Previous(r.token, how)
-        if self.is_unclean(key):
+        if self.has_unresolved_unclean_end(key):
             self.count("unclean end inherited")
             unclean = True
         elif r.terms.attempt:
@@ -309,7 +309,7 @@ class Table:
         if closure.by == "in_doubt":
             self.keep_note(closure.key, evictable=False)
         for request in self.queue(closure.key):
-            if refusal := self.check_closure(closure, request.terms):
+            if refusal := self.check_closed_key_refusal(closure, request.terms):
                 self.refuse(request, refusal)
 
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:

@@ -68,7 +68,7 @@ def counted(model: Model) -> dict[str, int]:
 
 def lock(model: Model, key: str) -> LockView:
     closure = model.closure(key)
-    view: ClosedView | None = None if closure is None else model.closed_view(closure)
+    view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
     waiters = tuple(
         WaiterView(
             r.session,

@@ -151,7 +151,7 @@ def _goes_on(self: EntryApplier) -> None:
 
 
 def _stamps_without_leading(self: Kernel) -> None:
-    self._announce_leader()
+    self._notify_host_of_leader_change()
     self._replication.propose()
 
 
@@ -233,7 +233,7 @@ def _first_only(log: Any, index: int, commit_index: int) -> int:
 
 DEVIATIONS, ELECTIONS = "tests/raft/core/test_deviations.py", "tests/raft/core/test_elections.py"
 JOURNAL, SNAPSHOTS = "tests/raft/storage", "tests/raft/snapshot"
-ACCEPTS = (messages, "check_command", lambda command, entry_bytes_max: None)
+ACCEPTS = (messages, "validate_log_entry", lambda command, entry_bytes_max: None)
 
 BY_TEST = (
     ByTest("stale-acks", "D3", "an acknowledgement of another term counts",
@@ -253,7 +253,7 @@ BY_TEST = (
            (segments, "crc32c", lambda data, value=0: 0)),
     ByTest("older-snapshot", "D10", "a snapshot is installed over a log that has more",
            f"{SNAPSHOTS}/test_transfer.py::test_d10_a_follower_that_has_more_refuses_the_snapshot_and_keeps_its_suffix",
-           (Replica, "has_entry", lambda self, index, term: False)),
+           (Replica, "log_matches_up_to", lambda self, index, term: False)),
     ByTest("unverified-snapshot", "D11", "a snapshot is acknowledged without a look at it",
            f"{SNAPSHOTS}/test_transfer.py::test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged",
            (SnapshotWriter, "finish", _unverified)),
@@ -271,7 +271,7 @@ BY_TEST = (
     ByTest("no-stickiness", "D19", "whoever comes back deposes the leader",
            "tests/raft/core/test_cluster_in_memory.py::TestD19Elections::test_a_node_that_was_cut_off_does_not_depose_the_leader",
            (Election, "pre_vote_if_due", lambda self: None),
-           ((Election, "has_leader_lease", lambda self, candidate: False),)),
+           ((Election, "is_other_leader_active", lambda self, candidate: False),)),
     ByTest("old-news", "D20", "any answer is taken for news of now",
            "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
     ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
@@ -279,7 +279,7 @@ BY_TEST = (
            (OperationForwarder, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
     ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
-           (shield, "_first_index_of_term", _first_only)),
+           (shield, "_first_uncommitted_index_of_term", _first_only)),
     ByTest("forks", "D23", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
            f"{SNAPSHOTS}/test_compactor.py::test_d23_the_process_ends_with_its_parent"),
     ByTest("sync-again", "D24", "after an error of the disk the journal goes on",
@@ -294,7 +294,7 @@ BY_TEST = (
            (library.Raft, "_applyCommand", _takes_into_its_queue)),
     ByTest("beyond-the-end", "D27", "a leader goes on behind the end of its own log",
            "tests/raft/test_engine_page.py::test_d27_a_leader_never_goes_beyond_the_end_of_its_log",
-           (shield, "next_index_after_reset", _never_beyond_its_own_end)),
+           (shield, "next_index_after_rejection", _never_beyond_its_own_end)),
     ByTest("members-in-the-log", "D28", "the log may change the members",
            f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
     ByTest("change-never-undone", "members", "members whose entry was cut away still count",
@@ -316,7 +316,7 @@ BY_TEST = (
     ByTest("pickled-entries", "D34", "entries that the library would unpickle are taken",
            f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
     ByTest("stale-stamps", "D35", "whoever does not lead any more stamps and appends",
-           f"{DEVIATIONS}::TestD35StaleStamps", (Kernel, "_propose", _stamps_without_leading)),
+           f"{DEVIATIONS}::TestD35StaleStamps", (Kernel, "_propose_entries_if_leader", _stamps_without_leading)),
     ByTest("no-exemption", "D36", "a planned successor is refused for the leader's sake",
            f"{ELECTIONS}::TestD36LeadershipTransfer", (Election, "on_vote_request", _no_exemption)),
     ByTest("body-without-lock", "G10", "a block is entered whatever the cluster said",

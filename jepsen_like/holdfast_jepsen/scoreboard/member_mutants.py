@@ -37,7 +37,7 @@ class Rule:
 
 
 _why_not_now = Membership._find_change_blocker
-_use = Membership._activate_configuration
+_use = Membership._update_voters_and_allowed_peers
 
 
 def _without(reason: str) -> Callable[[Membership], str | None]:
@@ -79,7 +79,7 @@ RULES: Final = (
     Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "promote_learner_if_ready",
          _has_caught_up),
     Rule("counts-when-committed", "majorities are those of the last members that are committed",
-         Membership, "_activate_configuration", _counts_when_committed),
+         Membership, "_update_voters_and_allowed_peers", _counts_when_committed),
     Rule("removes-anybody", "a leader removes whom the others need, and itself",
          Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
     Rule("members-not-in-snapshots", "a snapshot forgets who belongs",

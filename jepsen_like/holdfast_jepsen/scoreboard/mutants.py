@@ -19,7 +19,7 @@ from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.table import holder_rules, origins, rules, table
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
-from holdfast.table.records import Closure, SharedPhase
+from holdfast.table.records import Closure, SharedHoldGroup
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core.election import Election
@@ -194,7 +194,7 @@ def _is_last_of_each(state: Any, waiter: Any) -> bool:
 @contextlib.contextmanager
 def _serves_the_latest() -> Iterator[None]:
     with (
-        _patched(table, "_push_heads", _last_of_each),
+        _patched(table, "_push_first_waiters_to_heap", _last_of_each),
         _patched(table, "_is_grantable", _is_last_of_each),
     ):
         yield
@@ -214,13 +214,13 @@ _decide: Callable[..., Any] = getattr(rules, "_grant_or_enqueue")  # noqa: B009 
 _is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "are_keys_available")  # noqa: B009 - as `_patched` does
 
 
-_is_joinable = table.is_joinable
+_is_joinable = table.can_share_or_recover_key
 
 
 def _one_more(stands: Any, terms: Any) -> bool:
     limit = terms.limit
     return _is_joinable(stands, terms) or (
-        limit is not None and isinstance(stands, SharedPhase) and len(stands.holds) == limit
+        limit is not None and isinstance(stands, SharedHoldGroup) and len(stands.holds) == limit
     )
 
 
@@ -265,11 +265,11 @@ class DeadlineFromReceipt(SimClient):
 
 def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
     """A renewal that was sent is taken for one that was made."""
-    _renewal_failed(keeper, told)
+    _record_renewal_failure(keeper, told)
     keeper.lease.extend_deadline(keeper._clock.now(), keeper.lease.ttl)
 
 
-_renewal_failed = LeaseKeeper._renewal_failed
+_record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 
 def _never_acted(tries: Any) -> NoReturn:
@@ -322,7 +322,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("grants-twice", "G1", "a held key is sometimes taken away",
            _patch(rules, "are_keys_available", _takes_away)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
-           _patch(table, "is_joinable", _one_more, workload="semaphore")),
+           _patch(table, "can_share_or_recover_key", _one_more, workload="semaphore")),
     Mutant("newest-fence", "G2", "a reader's fence is its own token",
            _patch(table, "fence_of", _newest_fence, workload="readers")),
     Mutant("half-granted", "G11", "of several keys only the first is looked at",
@@ -340,7 +340,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("nobody-stands", "G8", "after three terms nobody stands for election",
            _patch(Election, "random_timeout", _elects_nobody_later, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client takes an answer that did not come for a refusal",
-           _patch(library_requests, "_give_up", _never_acted,
+           _patch(library_requests, "_raise_retries_exhausted", _never_acted,
                   kinds=("isolate-leader", "cut-client", "slow-client", "kill-leader"))),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a repeat of what was granted is taken for a new request",
@@ -353,7 +353,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the answer",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
-           _patch(LeaseKeeper, "_renewal_failed", _renewed_in_hope, kinds=STALLS)),
+           _patch(LeaseKeeper, "_record_renewal_failure", _renewed_in_hope, kinds=STALLS)),
     *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
     *[Mutant(each.name, "once", each.story,
              _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from holdfast.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
-from holdfast.serialization.digest import PayloadDigest
+from holdfast.serialization.digest import ArgumentHasher
 from holdfast.table import rules
 
 
@@ -46,7 +46,7 @@ CHANGES: Final = (
     Change("recover-skipped", "the body runs again without a call of recover",
            OnceFunction, "_call_recover", lambda *_: NOT_DONE),
     Change("digest-ignored", "all arguments have the same digest",
-           PayloadDigest, "__call__", lambda *_: "constant"),
+           ArgumentHasher, "__call__", lambda *_: "constant"),
     Change("key-per-attempt", "each attempt has its own idempotency key",
            Grant, "idempotency_key", property(lambda grant: str(grant.token))),
 )  # fmt: skip

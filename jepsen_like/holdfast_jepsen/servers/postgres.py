@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import psycopg
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers import CannotStart, programs, stop
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class PostgresServer:
     `before`: what stands before its command."""
 
     def __init__(self, settings: Sequence[str] = (), *, before: Sequence[str] = ()) -> None:
-        self.port: Final = free_ports(1)[0]
+        self.port: Final = find_free_ports(1)[0]
         self._settings = tuple(settings)
         self._before = tuple(before)
         self._databases = 0

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import redis
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers import CannotStart, programs, stop
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class RedisServer:
     def __init__(
         self, *, port: int = 0, before: Sequence[str] = (), settings: Sequence[str] = ()
     ) -> None:
-        self.port: Final = port or free_ports(1)[0]
+        self.port: Final = port or find_free_ports(1)[0]
         self.settings: Final = list(settings)
         """As of the next start."""
         self._before = tuple(before)

@@ -185,7 +185,7 @@ class SimEngine:
             self._compactor = InlineCompactor(
                 CompactionConfig(
                     (),
-                    compaction.job_parameters(settings.limits),
+                    compaction.serialize_limits(settings.limits),
                     after_entries=settings.compact_after,
                     keep_entries=settings.compact_keep,
                 ),
@@ -219,7 +219,7 @@ class SimEngine:
     def admit(self, name: str, directory: str) -> None:
         """An operator wants a node to belong with the disk that it has come with."""
         if self.kernel is not None:
-            self.server.survives(self.kernel.propose_admission, name, directory)
+            self.server.survives(self.kernel.propose_directory_admission, name, directory)
             self.wake()
 
     def begin_snapshot(self) -> None:

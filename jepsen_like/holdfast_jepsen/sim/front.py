@@ -46,7 +46,7 @@ class Front:
         """What the node is asked. Raises `Problem`."""
         if not is_frame:
             body = bodies.decode_acquire(request, msgpack=False)
-            return requests.acquire(body, _no_new_session, self._limits)
+            return requests.parse_acquire_request(body, _no_new_session, self._limits)
         [entry] = stream_frames.decode_frame(request)
         if isinstance(entry, stream_frames.InvalidEntry):
             raise entry.problem
@@ -61,7 +61,8 @@ class Front:
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
         return refused(
-            self._calls.convert_failure(UNRESTRICTED_IDENTITY, outcome), is_frame=is_frame
+            self._calls.failed_outcome_to_api_error(UNRESTRICTED_IDENTITY, outcome),
+            is_frame=is_frame,
         )
 
 

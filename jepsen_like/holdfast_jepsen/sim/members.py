@@ -93,9 +93,9 @@ class ChangingCluster(Cluster):
     # The operator.
 
     @property
-    def is_settled(self) -> bool:
+    def is_request_acknowledged(self) -> bool:
         """Whether no log can hold a change that is not decided."""
-        return self.watch.configurations.is_settled(self.watch.highest_committed)
+        return self.watch.configurations.is_request_acknowledged(self.watch.highest_committed)
 
     def may_change(self, *, adds: bool) -> bool:
         """Whether the operator would begin such a change now: not during another one, and not before all nodes run this version."""
@@ -205,7 +205,7 @@ class ChangingCluster(Cluster):
     def may_be_away(self, rng: Rng) -> list[Server]:
         """Only where no log holds a change that needs one of them."""
         voters = self.watch.configurations.voters
-        if not self.is_settled or len(voters) < 3 or len(voters) != len(self.servers):
+        if not self.is_request_acknowledged or len(voters) < 3 or len(voters) != len(self.servers):
             return []
         return super().may_be_away(rng)
 
@@ -242,5 +242,5 @@ class ChangingHealth(Health):
         cluster = self._cluster
         voters = cluster.watch.configurations.voters
         is_old = cluster.changed_at <= cluster.world.now - KEEPS_AFTER * self._pace
-        if cluster.is_settled and len(voters) == len(cluster.servers) and is_old:
+        if cluster.is_request_acknowledged and len(voters) == len(cluster.servers) and is_old:
             super().on_deposed(server, led_since)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from holdfast.table import Record
+    from holdfast.table import EventRecord
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.server import Settings
     from holdfast_jepsen.sim.world import World
@@ -69,7 +69,7 @@ class Nodes:
             mix.name, mix.keys, Rng(seed, "shop"), ttl_ms=mix.ttl_ms[0]
         )
         self.mix = mix
-        self.story: dict[int, Record] = {}
+        self.story: dict[int, EventRecord] = {}
         """What each revision was, as watchers were told."""
         self.backups = 0
         """That were taken, and could be read."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.table.operations import Acquire, Terms
 from holdfast.table.outcomes import Refused
-from holdfast.table.scanning import IN_USE, Scan
+from holdfast.table.scanning import IN_USE, KeyPageScan
 from holdfast.wire import Code
 from holdfast_jepsen.checker import shown
 from holdfast_jepsen.sim.health import KEEPS_AFTER, SERVES_WITHIN
@@ -82,13 +82,13 @@ class People:
     # A listing.
 
     def _begin_page(self, node: Node, after: str | None) -> None:
-        scan = Scan(IN_USE, ("",), after, self._rng.choice((1, 2, 100)))
+        scan = KeyPageScan(IN_USE, ("",), after, self._rng.choice((1, 2, 100)))
         if scan.step(node.machine.state):
             self._end_page(node, scan, after)
         else:
             self._after(PAGE_PAUSE_MS, self._go_on, node, scan, after)
 
-    def _go_on(self, node: Node, scan: Scan, after: str | None) -> None:
+    def _go_on(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
         if (
             not any(each.node is node for each in self._cluster.servers)
             or not node.is_table_readable
@@ -98,7 +98,7 @@ class People:
             pass
         self._end_page(node, scan, after)
 
-    def _end_page(self, node: Node, scan: Scan, after: str | None) -> None:
+    def _end_page(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
         wrong = shown.wrong_page(node.machine.state, scan, after)
         if wrong is not None:
             self._cluster.watch.violated(f"{node.name}: {wrong}")

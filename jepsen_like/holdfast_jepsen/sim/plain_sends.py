@@ -59,7 +59,7 @@ class Sender:
     def __init__(self, endpoint: str, clock: Clock, attempt: Attempt) -> None:
         self.endpoint = endpoint
         self._clock = clock
-        self._attempt = attempt
+        self._send_once_and_classify = attempt
         self._numbers = itertools.count(1)
         self._asking: dict[int, asyncio.Task[None]] = {}
 
@@ -85,7 +85,7 @@ class Sender:
     async def _ask(self, sent: PendingCall, request: Request, seconds: float) -> None:
         result: Any
         try:
-            answer = await self._attempt(self.endpoint, request, seconds=seconds)
+            answer = await self._send_once_and_classify(self.endpoint, request, seconds=seconds)
         except (NotSent, NoResponse) as error:
             result = error
         else:

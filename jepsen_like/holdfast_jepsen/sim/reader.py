@@ -102,7 +102,7 @@ class Reader:
         """Who holds a key: an operation of the history."""
         del told
         assert server.node is not None
-        state = views.lock_state(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
+        state = views.build_lock_state_view(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
         holders = tuple(
             Seen(each.token, each.session_ref, each.mode == "shared", each.limit or 0)
             for each in state.holders

@@ -10,10 +10,10 @@ import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast_coordinator.redis.connection import CommandDispatcher
-from holdfast_coordinator.redis.handshake import ClientHandshake
+from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.protocol import RequestReader
-from holdfast_coordinator.redis.requests import RequestContext
-from holdfast_coordinator.redis.stream import RedisStream
+from holdfast_coordinator.redis.requests import SharedRequestServices
+from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 from holdfast_coordinator.redis.view import SESSION_PREFIX
 from holdfast_jepsen.workloads.redis_port import PortError
 
@@ -64,15 +64,15 @@ async def answer(node: Node, request: bytes) -> bytes:
     words = reader.next()
     assert words is not None
     value, nothing = words[PLACE_OF_VALUE].decode(), cast("Any", None)
-    requests = RequestContext(node, cast("Any", _NoMetrics()), nothing, lambda: value)
+    requests = SharedRequestServices(node, cast("Any", _NoMetrics()), nothing, lambda: value)
 
-    def begin(stream: RedisStream) -> CommandDispatcher:
-        handshake = ClientHandshake(None, None, "client", 1, 1)
+    def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
+        handshake = ClientConnectionState(None, None, "client", 1, 1)
         return CommandDispatcher(
             requests, nothing, handshake, stream.disconnected, stream.respond, stream.send
         )
 
-    stream, socket = RedisStream(begin), _Answered()
+    stream, socket = RedisConnectionProtocol(begin), _Answered()
     stream.connection_made(cast("Any", socket))
     stream.data_received(request)
     try:

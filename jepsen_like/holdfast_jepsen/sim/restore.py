@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 from unittest import mock
 
 from holdfast import verifying
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.table import Machine, begin_incarnation, check_invariants
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
-from holdfast.table.records import SharedPhase
+from holdfast.table.records import SharedHoldGroup
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.sim.cluster import Cluster
@@ -112,7 +112,7 @@ def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator
 
 def _verified(event_log: EventLog) -> tuple[verifying.Verified, str]:
     """An export of it, checked as its reader does; and the hash that its last block will have if nothing is added."""
-    lines = b"".join(export(event_log, CLUSTER, 0)).splitlines()
+    lines = b"".join(export_event_log(event_log, CLUSTER, 0)).splitlines()
     found = verifying.verify(lines)
     opened = [
         verifying._read_hashed_fields(reader, revision)
@@ -149,7 +149,7 @@ def _judge(
     if machine.last_token <= highest:
         new.watch.violated(f"token {highest} may be granted a second time after a restore")
     for key, stands in machine.state.occupants.items():
-        if isinstance(stands, SharedPhase) and stands.fence <= highest:
+        if isinstance(stands, SharedHoldGroup) and stands.fence <= highest:
             new.watch.violated(
                 f"{key}: fence {stands.fence} is shown a second time after a restore"
             )

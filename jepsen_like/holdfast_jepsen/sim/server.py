@@ -280,13 +280,13 @@ class Server:
     def kill(self) -> None:
         """SIGKILL: what was written is in the page cache."""
         if self._die("is killed"):
-            self.disk = self.disk.after_kill()
+            self.disk = self.disk.copy_after_process_kill()
             self.network.machine_gone(self.name, silently=False)
 
     def lose_power(self, rng: Rng) -> None:
         """Any subset of what was not synced is lost, and the clock starts again."""
         if self._die("loses power"):
-            self.disk = self.disk.after_power_cut(disks.survivors(self.disk.unsynced, rng))
+            self.disk = self.disk.copy_after_power_cut(disks.survivors(self.disk.unsynced, rng))
             self.network.machine_gone(self.name, silently=True)
             self._clock_from, self._read_at = self.world.now, -1
             self._clock_base = rng.between(1, 30) * SECOND
@@ -401,7 +401,7 @@ class Server:
 
     def _exit(self, life: int) -> None:
         if life == self.lives and self._die("ends"):
-            self.disk = self.disk.after_kill()
+            self.disk = self.disk.copy_after_process_kill()
             self.network.machine_gone(self.name, silently=False)
 
     def _on_crash(self) -> None:

@@ -162,7 +162,7 @@ class StockEngine(SimEngine):
         self._tell(self._replica.doTick, 0)
         if self.server.world.now >= self._writeback_at:
             self._writeback_at += WRITEBACK
-            self.server.disk.flush_effects()
+            self.server.disk.persist_or_drop_changes()
         if self._timer is not None:
             cancel(self._timer)
         world = self.server.world

@@ -65,8 +65,8 @@ class WatchedJournal(Journal):
         seen, safe = self._server.disk._seen.bytes, self._server.disk._safe.bytes
         names, safe_names = self._named
         for file, first, last in (
-            (self._segment, begin, self._offset),
-            (self._votes._file, 0, None),
+            (self._current_segment_file, begin, self._offset),
+            (self._opened_vote_file._file, 0, None),
         ):
             inode = names[file.name]
             written, kept = seen[inode][first:last], safe.get(inode, b"")[first:last]

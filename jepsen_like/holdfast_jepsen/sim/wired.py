@@ -52,7 +52,7 @@ class WiredEngine(Engine):
         settings, names = server.settings, (server.name, *server.peers)
         compacts = CompactionConfig(
             (),
-            compaction.job_parameters(settings.limits),
+            compaction.serialize_limits(settings.limits),
             after_entries=settings.compact_after,
             keep_entries=settings.compact_keep,
         )

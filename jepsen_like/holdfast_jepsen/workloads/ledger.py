@@ -64,26 +64,26 @@ class GuardedBooks:
     def __init__(self, address: str = "sqlite://") -> None:
         from holdfast_ledger import Ledger  # SQLAlchemy takes a while, and few runs need it
 
-        self._ledger = Ledger(address)
+        self._get_or_open_ledger = Ledger(address)
 
     def raise_floor(self, key: str, fence: int) -> Answer:
         from holdfast.fencing import Stale
 
         try:
-            self._ledger.raise_floor(key, fence)
+            self._get_or_open_ledger.raise_floor(key, fence)
         except Stale:
             return "stale"
         return "ok"
 
     def is_captured(self, payment: str) -> bool:
-        return self._ledger.payment(payment) is not None
+        return self._get_or_open_ledger.payment(payment) is not None
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
         from holdfast.fencing import Stale
         from holdfast_ledger import Duplicate
 
         try:
-            self._ledger.capture(
+            self._get_or_open_ledger.capture(
                 key, payment=payment, customer=key, amount=AMOUNT, currency=CURRENCY, fence=fence
             )
         except Stale:
@@ -96,12 +96,12 @@ class GuardedBooks:
         from holdfast_ledger import Unbalanced
 
         try:
-            books = self._ledger.check_balanced()
-            balances = self._ledger.balances()
+            books = self._get_or_open_ledger.check_balanced()
+            balances = self._get_or_open_ledger.balances()
         except Unbalanced as error:
             return [str(error)]
         finally:
-            self._ledger.close()
+            self._get_or_open_ledger.close()
         left = sum(balances.values())
         found = [f"the accounts sum to {left}, not to nothing"] if left else []
         turnover = books.turnover.get(CURRENCY, 0)

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import error_status
+from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
 from holdfast.connection.transport import LeaderAwareTransport, NotSent, PushTransport, Response
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import CloseBody, RenewBody, Request, request_fields
+from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, Operation, Seen
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Transport
     from holdfast_jepsen.history import History
 
-OPEN, RENEW, CLOSE = bodies.OpenBody, RenewBody, CloseBody
+OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody
 ACQUIRE, CANCEL = bodies.AcquireBody, bodies.CancelBody
 RELEASE, COMPLETE = bodies.ReleaseBody, bodies.CompleteBody
 
@@ -209,7 +209,7 @@ class Recorder:
         code = answer.body.get("code")
         if code in BUSY_CODES:
             return
-        if error_status(answer) >= 500 or code == Code.UNKNOWN_OUTCOME:
+        if http_status_of_error(answer) >= 500 or code == Code.UNKNOWN_OUTCOME:
             record.may_have = True
             return
         if code in SESSION_GONE_CODES and type(request) is not CLOSE:

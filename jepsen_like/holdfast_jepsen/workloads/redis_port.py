@@ -147,7 +147,7 @@ class _Lock:
             return None
         except NoResponse:
             if client.rng.chance(RELEASED_UNSEEN):
-                await self._give_up()
+                await self._raise_retries_exhausted()
             return None
         if told is None:
             _answered(client, made, "held")
@@ -193,7 +193,7 @@ class _Lock:
         else:
             _answered(client, made, "ok" if told else "not_held")
 
-    async def _give_up(self) -> None:
+    async def _raise_retries_exhausted(self) -> None:
         """Release what may have been granted."""
         made = self._operation("cancel")
         try:

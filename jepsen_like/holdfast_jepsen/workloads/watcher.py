@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.table import NoLongerKept, Record
+from holdfast.table import EventRecord, NoLongerKept
 from holdfast_jepsen.sim.world import MILLISECOND
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ RECORDS_A_LOOK = 50
 class Watcher:
     """See the module. `story` is shared by all watchers of a run: what each revision was."""
 
-    def __init__(self, name: str, cluster: Nodes, rng: Rng, story: dict[int, Record]) -> None:
+    def __init__(self, name: str, cluster: Nodes, rng: Rng, story: dict[int, EventRecord]) -> None:
         self.name = name
         self.seen = 0
         self._cluster = cluster
@@ -45,7 +45,7 @@ class Watcher:
                 self.seen = event_log.first_revision - 1
         self._cluster.world.after(self._pause(), self._look)
 
-    def _take(self, server: str, records: list[Record]) -> None:
+    def _take(self, server: str, records: list[EventRecord]) -> None:
         violated = self._cluster.watch.violated
         for record in records:
             if record.revision != self.seen + 1:

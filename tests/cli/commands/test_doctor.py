@@ -367,11 +367,11 @@ def test_doctor_of_nobody_ends_with_69(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_doctor_measures_a_disk_of_this_machine(tmp_path: Path) -> None:
-    found = doctor.measure_disk(tmp_path)
+    found = doctor.measure_fsync_latency(tmp_path)
     assert found.check == "disk here"
     assert "fsync takes" in found.seen
     assert list(tmp_path.iterdir()) == []
-    assert doctor.measure_disk(tmp_path / "missing").severity == "bad"
+    assert doctor.measure_fsync_latency(tmp_path / "missing").severity == "bad"
 
 
 def test_watch_prints_a_line_for_each_look_where_no_terminal_is(

@@ -105,8 +105,10 @@ def holdfast_lock(*arguments: str) -> Any:
     return CliRunner().invoke(command, ["lock", *arguments])
 
 
-def request(*words: str, grace: float = 30.0) -> lock_runner.LockRequest:
-    return lock_runner.LockRequest("http://nowhere", "k", words, None, 1, 10.0, grace, "me")
+def request(*words: str, grace: float = 30.0) -> lock_runner.LockCommandArguments:
+    return lock_runner.LockCommandArguments(
+        "http://nowhere", "k", words, None, 1, 10.0, grace, "me"
+    )
 
 
 def test_the_command_runs_with_the_lock_and_its_status_is_ours(client: FakeClient) -> None:

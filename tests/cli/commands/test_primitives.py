@@ -18,7 +18,7 @@ import holdfast
 from holdfast.cli import connection, lock_runner
 from holdfast.cli.app import command
 from holdfast.cli.commands import history, watch
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.results.closed import parse_closed_page
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_lock_info
@@ -90,7 +90,7 @@ def trail_file(blocks: int = 2, rest: int = 3) -> bytes:
     for number in range(blocks * EVENT_BLOCK_RECORDS + rest):
         common = (number, 1_700_000_000_000 + number, number + 1, ("k",), "owner")
         event_log.append(("granted", *common, None, "exclusive", None, 5), 1)
-    return b"".join(export(event_log, "c", 0))
+    return b"".join(export_event_log(event_log, "c", 0))
 
 
 class FakeClient:
@@ -383,7 +383,7 @@ def test_lock_takes_its_options(
     """Each option becomes what the client calls it, and nothing else."""
     seen: list[Any] = []
 
-    async def lock(request: lock_runner.LockRequest) -> int:
+    async def lock(request: lock_runner.LockCommandArguments) -> int:
         seen.append(request)
         return 0
 
@@ -403,7 +403,7 @@ def test_elect_campaigns_until_it_leads(monkeypatch: pytest.MonkeyPatch) -> None
     """It is a lock that is waited for as long as it takes."""
     seen: list[Any] = []
 
-    async def lock(request: lock_runner.LockRequest) -> int:
+    async def lock(request: lock_runner.LockCommandArguments) -> int:
         seen.append(request)
         return 75
 

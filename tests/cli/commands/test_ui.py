@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
 from holdfast.cli.commands import ui
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,7 +71,7 @@ def test_why_there_is_nothing_to_open(opened: list[str]) -> None:
     with node(page=404) as off:
         result = invoke("--endpoints", off)
         assert (result.exit_code, "turned off" in result.stderr) == (1, True)
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     nobody = invoke("--endpoints", f"http://127.0.0.1:{port}")
     assert (nobody.exit_code, "`holdfast up` starts a cluster" in nobody.stderr) == (69, True)
     store = invoke("--endpoints", "sqlite:///locks.db")

@@ -90,7 +90,7 @@ class Cluster:
         addresses = {name: place(name) for name in self.names} | {"n3": NEW}
         plan = replace(ReplacementPlan("c", 8, "n3", addresses), **changes)  # type: ignore[arg-type]
         said: list[str] = []
-        await replacement.replace_machine(plan, self, said.append)
+        await replacement.run_node_replacement(plan, self, said.append)
         return said
 
     async def refuses(self, words: str, **changes: object) -> None:

@@ -48,14 +48,14 @@ class Door:
         self.is_open = False
         self.knocks = 0
         self._transport = client._requester.transport
-        self._attempt = self._transport.attempt
+        self._send_once_and_classify = self._transport.attempt
         self._transport.attempt = self.attempt
 
     async def attempt(self, endpoint: str, request: Any, *, seconds: float) -> Any:
         self.knocks += 1
         if not self.is_open:
             raise NotSent("there is nobody", is_lasting=True, may_be_starting=True)
-        return await self._attempt(endpoint, request, seconds=seconds)
+        return await self._send_once_and_classify(endpoint, request, seconds=seconds)
 
 
 class TestNobodyThere:

@@ -19,7 +19,7 @@ from holdfast.connection import (
     stream_transport,
 )
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import error_status
+from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
@@ -242,7 +242,7 @@ async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport,
     asked.insert(int(behind), transport.attempt(node.url, checkpoint, seconds=50))
     answers = await asyncio.gather(*asked)
     refused = answers.pop(int(behind))
-    assert (error_status(refused), refused.body["code"]) == (413, "too_large")
+    assert (http_status_of_error(refused), refused.body["code"]) == (413, "too_large")
     assert [each.code for each in answers] == [None, None]
     assert max(len(msgpack.packb(frame)) for frame in node.frames) < 1_000
     assert len(node.sockets) == 1
@@ -369,7 +369,7 @@ async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport)
     """So that the node itself says what is wrong with it."""
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
-    for request in (implicit, bodies.OpenBody(1_000)):
+    for request in (implicit, bodies.OpenSessionBody(1_000)):
         await transport.attempt(node.url, request, seconds=50)
     nameless = build_request("/v1/locks/acquire", {"session": SESSION, "key": "k"})
     await transport.attempt(node.url, nameless, seconds=50)

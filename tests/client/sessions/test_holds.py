@@ -139,7 +139,7 @@ class TestWhatIsReleased:
         books = Books()
         lost = [books.grant(f"k{number}") for number in range(LOST_REMEMBERED_MAX + 1)]
         for grant in lost:
-            grant._lose(LossCode.FORCED, f"reason {grant.token}")
+            grant._mark_lost(LossCode.FORCED, f"reason {grant.token}")
             books.forget(grant)
         assert books.find_grant_to_release("k0", ME) == NOT_HELD_MESSAGE
         assert books.find_grant_to_release("k1", ME) == "it was lost: reason 2"
@@ -171,17 +171,17 @@ class TestTheSameHolderAgain:
         books = Books()
         grant = books.grant("b")
         with pytest.raises(NotAcquired, match="'b' is held by the caller itself") as refused:
-            books.refuse_reentry(("a", "b"), DEFAULTS, ME, "worker")
+            books.raise_if_self_deadlock(("a", "b"), DEFAULTS, ME, "worker")
         (holder,) = refused.value.holders
         assert (holder.token, holder.owner, holder.mode) == (grant.token, "worker", "exclusive")
-        books.refuse_reentry(("b",), DEFAULTS, OTHER, None)
-        books.refuse_reentry(("a",), DEFAULTS, ME, None)
+        books.raise_if_self_deadlock(("b",), DEFAULTS, OTHER, None)
+        books.raise_if_self_deadlock(("a",), DEFAULTS, ME, None)
         books.grant("c", mode="shared")
-        books.refuse_reentry(("c",), SHARED, ME, None)
+        books.raise_if_self_deadlock(("c",), SHARED, ME, None)
         with pytest.raises(NotAcquired):
-            books.refuse_reentry(("c",), DEFAULTS, ME, None)
+            books.raise_if_self_deadlock(("c",), DEFAULTS, ME, None)
         books.clock.time = 10.0
-        books.refuse_reentry(("b", "c"), DEFAULTS, ME, None)
+        books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, None)
 
 
 def test_a_line_of_the_log_names_a_few_locks() -> None:

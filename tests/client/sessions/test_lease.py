@@ -11,7 +11,7 @@ from holdfast.sessions.lease import (
     HoldTimeLimit,
     Lease,
     LeasePhase,
-    RequestIds,
+    RequestIdAllocator,
     safe_lease_deadline,
 )
 
@@ -59,22 +59,22 @@ def test_a_late_answer_never_shortens_a_lease() -> None:
 
 def test_ids_count_up_and_settle_in_order() -> None:
     """The mark stands below the oldest id that is still open, however many later ones are done."""
-    ids = RequestIds()
+    ids = RequestIdAllocator()
     assert [ids.take() for _ in range(4)] == [1, 2, 3, 4]
     assert ids.settled == 0
     ids.settle(2)
     ids.settle(4)
-    assert (ids.settled, ids.retained_count) == (0, 4)
+    assert (ids.settled, ids.retained_outcome_count) == (0, 4)
     ids.settle(1)
     assert ids.settled == 2
     ids.settle(3)
-    assert (ids.settled, ids.retained_count) == (4, 0)
+    assert (ids.settled, ids.retained_outcome_count) == (4, 0)
 
 
 @given(st.lists(st.integers(0, 9)))
 def test_the_mark_is_the_definition(order: list[int]) -> None:
     """Every id at or below the mark is settled, and the next one is not."""
-    ids = RequestIds()
+    ids = RequestIdAllocator()
     done: set[int] = set()
     for number in order:
         if number >= ids.last:
@@ -147,7 +147,7 @@ def test_a_bound_ends_with_whatever_comes_first() -> None:
 
 def test_an_id_is_open_until_it_is_settled() -> None:
     """Also behind one that is: those are withdrawn when a loop has ended."""
-    ids = RequestIds()
+    ids = RequestIdAllocator()
     for _ in range(4):
         ids.take()
     ids.settle(2)

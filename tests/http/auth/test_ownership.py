@@ -377,6 +377,6 @@ async def test_a_hold_is_forced_by_who_may_force_all_of_its_keys(
         refused = await force("pay", "pay/1", **more)
         assert (refused.status, refused.code) == (403, "forbidden")
         assert "payroll" not in refused.raw.decode()
-    assert node.machine.is_current("payroll/9", 1)
+    assert node.machine.is_key_held_by_token("payroll/9", 1)
     assert (await force("pay", "pay/2")).body["released"] == [2]
     assert (await force("both", "pay/1")).body["released"] == [1]

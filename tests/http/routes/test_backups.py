@@ -22,7 +22,7 @@ async def test_what_is_sent_is_a_whole_file(caller: Any, node: Any, tmp_path: Pa
     assert (reply.status, reply.headers["Content-Type"]) == (200, "application/octet-stream")
     assert reply.headers["Cache-Control"] == "no-store"
     (tmp_path / "backup").write_bytes(reply.raw)
-    header, payload = snapshots.inspect(tmp_path / "backup")
+    header, payload = snapshots.read_verified_snapshot(tmp_path / "backup")
     assert (header.cluster, header.info.index, header.info.term) == ("test", 3, 2)
     assert Machine.restore(payload).state_hash() == node.machine.state_hash()
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import pytest
 
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS_HASH
 from holdfast.table.limits import EVENT_BLOCK_RECORDS
@@ -233,7 +233,7 @@ async def test_an_export_continues_another_one(worker, node):
 async def test_what_is_dropped_while_somebody_reads_an_export_is_sent_all_the_same(worker, node):
     """The file is the event log of one moment."""
     await _many(worker, node)
-    pieces = export(node.machine.event_log, "test", 0)
+    pieces = export_event_log(node.machine.event_log, "test", 0)
     data = next(pieces)
     last = node.machine.event_log.last_revision
     node.machine.event_log.blocks_max = 1
@@ -258,11 +258,11 @@ async def test_an_export_leaves_the_loop_to_others_between_its_blocks(worker, no
             await asyncio.sleep(0)
 
     def told(*arguments: Any) -> Iterator[bytes]:
-        for piece in export(*arguments):
+        for piece in export_event_log(*arguments):
             turns_at_piece.append(turns)
             yield piece
 
-    monkeypatch.setattr(history, "export", told)
+    monkeypatch.setattr(history, "export_event_log", told)
     counting = asyncio.create_task(count())
     try:
         await worker.get("/v1/history/export")

@@ -422,7 +422,7 @@ class TestD15RepliesToAnEarlierLife:
         follower = kernel("n1", TWO, clock=clock)
         with pytest.raises(EngineFailure, match="this is a bug in Holdfast"):
             follower._raft._applyCommand(b"x", None, 0)
-        follower._queue_library_message("n2", {"type": "apply_command", "command": b"x"})
+        follower._queue_pysyncobj_message("n2", {"type": "apply_command", "command": b"x"})
         assert say(follower) == []
         for kind in range(7, 300):
             with pytest.raises(MessageError):

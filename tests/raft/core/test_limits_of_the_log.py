@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast.table import Limits, Quota
-from holdfast.table.limits import digest
+from holdfast.table.limits import hash_limits
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.storage.datadir import DataDirectory, check_limits
+from holdfast_coordinator.raft.storage.datadir import DataDirectory, verify_or_store_limits
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,7 +21,7 @@ THREE = Limits(quotas=(Quota(owner="a", holds=3),))
 def start(path: Path, limits: Limits) -> None:
     directory = DataDirectory.open(path, cluster="c", node="n1")
     try:
-        check_limits(directory.files, digest(limits))
+        verify_or_store_limits(directory.files, hash_limits(limits))
     finally:
         directory.close()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 from raft_schedules import Shielded
 
-from holdfast_coordinator.raft.ports import UNFINISHED, Unfinished
+from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,10 +17,10 @@ ROUNDS = 40
 
 def slow(
     apply: Callable[[int, int, bytes], bool], seen: list[int]
-) -> Callable[[int, int, bytes], bool | Unfinished]:
+) -> Callable[[int, int, bytes], bool | PartlyAppliedMarker]:
     """`apply`, but every entry takes `ROUNDS` calls."""
 
-    def applying(index: int, term: int, payload: bytes) -> bool | Unfinished:
+    def applying(index: int, term: int, payload: bytes) -> bool | PartlyAppliedMarker:
         seen.append(index)
         return UNFINISHED if seen.count(index) < ROUNDS else apply(index, term, payload)
 

@@ -36,12 +36,12 @@ from holdfast_coordinator.raft.core.messages import (
     TimeoutNow,
     Vote,
     VoteRequest,
-    check_command,
     decode,
+    decode_directory_admission_entry,
     encode,
-    encode_admission_entry,
+    encode_directory_admission_entry,
     encode_members_entry,
-    parse_admission,
+    validate_log_entry,
 )
 from holdfast_coordinator.raft.membership.configuration import (
     MEMBERS_MAX,
@@ -80,7 +80,10 @@ AT_THE_BOUNDS: list[Message] = [
         1,
         0,
         0,
-        ((1, encode_admission_entry(NAME, DIRECTORY)), (1, encode_members_entry(NINE, 3))),
+        (
+            (1, encode_directory_admission_entry(NAME, DIRECTORY)),
+            (1, encode_members_entry(NINE, 3)),
+        ),
     ),
     Ack(LAST, LAST, True, False, LAST),
     Ack(0, 1, False, True, 0),
@@ -173,19 +176,21 @@ def test_one_further_is_refused(message: Message) -> None:
 def test_an_admission_names_a_node_and_a_directory() -> None:
     """In the log as in a message; a name of one letter, and one as long as a name may be."""
     for name in ("n", NAME):
-        assert parse_admission(encode_admission_entry(name, DIRECTORY)) == (name, DIRECTORY)
+        assert decode_directory_admission_entry(
+            encode_directory_admission_entry(name, DIRECTORY)
+        ) == (name, DIRECTORY)
     for wrong in ("", NAME + "n"):
         with pytest.raises(MessageError):
-            parse_admission(encode_admission_entry(wrong, DIRECTORY))
+            decode_directory_admission_entry(encode_directory_admission_entry(wrong, DIRECTORY))
     with pytest.raises(MessageError):
-        parse_admission(encode_admission_entry("", DIRECTORY)[:-1])
+        decode_directory_admission_entry(encode_directory_admission_entry("", DIRECTORY)[:-1])
 
 
 def test_an_entry_of_the_log_may_be_as_long_as_a_payload_and_its_type() -> None:
     """The byte of the type does not count."""
-    check_command(own(ENTRY_BYTES_MAX), ENTRY_BYTES_MAX)
+    validate_log_entry(own(ENTRY_BYTES_MAX), ENTRY_BYTES_MAX)
     with pytest.raises(MessageError):
-        check_command(own(ENTRY_BYTES_MAX + 1), ENTRY_BYTES_MAX)
+        validate_log_entry(own(ENTRY_BYTES_MAX + 1), ENTRY_BYTES_MAX)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from holdfast_coordinator.raft.core.message_filter import (
     NoNewEntries,
     VoteTally,
     compare_append_with_log,
-    next_index_after_reset,
+    next_index_after_rejection,
 )
 from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -81,7 +81,7 @@ def test_a_leader_goes_back_to_where_the_peer_wants_it(
     wanted: int, match: int, following: int
 ) -> None:
     """Never behind what it has acknowledged, nor beyond the own end, which is entry 10."""
-    assert next_index_after_reset(Ack(1, wanted, False, True, 1), match, 10) == following
+    assert next_index_after_rejection(Ack(1, wanted, False, True, 1), match, 10) == following
 
 
 def test_votes_are_of_one_term() -> None:

@@ -285,10 +285,10 @@ def test_a_peer_that_lags_still_needs_old_entries() -> None:
     has = node.kernel.last_index
     propose(node, b"a", b"b", b"c")
     acknowledge(node, "n2")
-    assert not node.kernel.has_follower_behind(has + 1)
-    assert node.kernel.has_follower_behind(has + 2)
+    assert not node.kernel.has_follower_behind_index(has + 1)
+    assert node.kernel.has_follower_behind_index(has + 2)
     node.kernel.peer_disconnected("n3")
-    assert not node.kernel.has_follower_behind(has + 2)
+    assert not node.kernel.has_follower_behind_index(has + 2)
 
 
 class TestATransferOfTheLeadership:

@@ -21,7 +21,7 @@ from test_deviations import lead, lead_stock
 from test_stock_elections import Three
 
 from holdfast.table import Acquire, Entry, Granted, Machine, Origin, Refused
-from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, check_command
+from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, validate_log_entry
 from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
 
@@ -87,7 +87,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
         """Both kinds of entries are refused before they are in the log, and the host's bytes come as they were written, once."""
         for command in (VERSION + pickle.dumps(1), put("first")):
             with pytest.raises(MessageError):
-                check_command(command, entry_bytes_max=1000)
+                validate_log_entry(command, entry_bytes_max=1000)
         host = RecordingHost()
         follower = kernel("n1", TWO, clock=clock, host=host)
         follower.receive("n2", append(1, 4, commit=4))
@@ -165,7 +165,7 @@ class TestD28ThreeListsOfMembers:
         self, clock: VirtualClock
     ) -> None:
         with pytest.raises(MessageError):
-            check_command(joined("n4"), entry_bytes_max=1000)
+            validate_log_entry(joined("n4"), entry_bytes_max=1000)
         node = kernel("n1", TWO, clock=clock)
         assert not node._raft.conf.dynamicMembershipChange
         lead(node, clock, "n2")

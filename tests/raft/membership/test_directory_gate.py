@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from recording_host import RecordingHost
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.storage.datadir import LIMITS_FILE
@@ -25,7 +25,7 @@ class Engines:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.members = {
-            name: ("127.0.0.1", port) for name, port in zip(NAMES, free_ports(3), strict=True)
+            name: ("127.0.0.1", port) for name, port in zip(NAMES, find_free_ports(3), strict=True)
         }
         self.engines: dict[str, Engine] = {}
         self.hosts: dict[str, RecordingHost] = {}

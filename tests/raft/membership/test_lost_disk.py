@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.core.messages import (
     TermNotice,
     Vote,
     VoteRequest,
-    encode_admission_entry,
+    encode_directory_admission_entry,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
@@ -140,7 +140,7 @@ class TestD37ALostDiskVotes:
         leader, follower, _ = schedule(cluster)
         cluster.bootstrap = False
         cluster.start(follower)
-        cluster.kernel(leader).propose_admission(follower, cluster.places[follower].id)
+        cluster.kernel(leader).propose_directory_admission(follower, cluster.places[follower].id)
         cluster.run_for(5)
         cluster.knock()
         cluster.run_for(5)
@@ -154,7 +154,7 @@ class TestD37ALostDiskVotes:
         cluster.bootstrap = False
         cluster.start(follower)
         cluster.heal_all()
-        cluster.kernel(leader).propose_admission(follower, cluster.places[follower].id)
+        cluster.kernel(leader).propose_directory_admission(follower, cluster.places[follower].id)
         cluster.round(leader)
         old = HandshakeIdentity(
             bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER
@@ -242,7 +242,7 @@ class TestWhatAnAdmittedNodeMayDo:
     ) -> None:
         """Not in that term itself: an earlier life of it may have voted there."""
         node, book = newcomer
-        entries = ((4, b"\x10E"), (4, encode_admission_entry("n1", directory_id(9))))
+        entries = ((4, b"\x10E"), (4, encode_directory_admission_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
         node.tick()
         assert say(node) == [("n2", Ack(4, 4, True, False, 1))]
@@ -290,7 +290,7 @@ def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
     leader.receive("n3", Ack(1, 3, True, False, 1))
     assert leader.match_index["n3"] == 2
     leader.peer_disconnected("n3")
-    assert leader.propose_admission("n3", directory_id(33))
+    assert leader.propose_directory_admission("n3", directory_id(33))
     assert leader.match_index["n3"] == 0
     leader.tick()
     say(leader)

@@ -183,10 +183,10 @@ def test_an_operator_who_asks_twice_admits_a_directory_once() -> None:
     node = cluster.kernel(leader)
     before = node.last_index
     for directory, count in ((77, 1), (77, 1), (78, 2)):
-        assert node.propose_admission(gone, directory_id(directory))
+        assert node.propose_directory_admission(gone, directory_id(directory))
         assert node.last_index == before + count
-    assert not node.propose_admission(other, directory_id(79))
-    assert not node.propose_admission("n9", directory_id(79))
+    assert not node.propose_directory_admission(other, directory_id(79))
+    assert not node.propose_directory_admission("n9", directory_id(79))
 
 
 class TestTheBookOnDisk:
@@ -213,7 +213,7 @@ class TestTheBookOnDisk:
         )
         book.on_peer_accepted("n2", theirs, HandshakeVerdict(admission=7))
         check()
-        book.record_founder_directory("n3", directory_id(3))
+        book.record_initial_member_directory("n3", directory_id(3))
         check()
         book.admit("n3", 9, directory_id(33))
         check()

@@ -323,9 +323,9 @@ def test_another_cluster_yml_at_the_upgrade_makes_no_other_majority() -> None:
             Place(number).open_book(name, bootstrap=True).build_introduction(),
             HandshakeVerdict(),
         )
-    fields = book._stored_fields()
+    fields = book._to_json_fields()
     del fields["founders"]
-    book._stored_fields = lambda: fields  # type: ignore[method-assign]
+    book._to_json_fields = lambda: fields  # type: ignore[method-assign]
     book._save()
     before = place.disk.contents(WHERE, PEERS_FILE_NAME)
     for members in ((*NAMES, "n4", "n5"), NAMES, ("n1", "n2")):

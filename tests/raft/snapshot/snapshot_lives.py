@@ -74,7 +74,7 @@ def replayer(_parameters: dict[str, Any], payload: bytes | None) -> ListHost:
 
 
 class Life:
-    """One life of one node on a disk; `disk.after_kill()` and the like give the next."""
+    """One life of one node on a disk; `disk.copy_after_process_kill()` and the like give the next."""
 
     def __init__(
         self,
@@ -213,4 +213,4 @@ class Nodes:
     def crash(self, name: str, *, power: bool = True) -> None:
         self.cluster.crash(name)
         disk = self.lives.pop(name).disk
-        self.disks[name] = disk.after_power_cut() if power else disk.after_kill()
+        self.disks[name] = disk.copy_after_power_cut() if power else disk.copy_after_process_kill()

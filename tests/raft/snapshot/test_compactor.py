@@ -18,7 +18,7 @@ from holdfast.table import Limits, Machine, encode_entry
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import encode_admission_entry
+from holdfast_coordinator.raft.core.messages import encode_directory_admission_entry
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
@@ -31,11 +31,14 @@ from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceive
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotInfo,
     SnapshotStore,
-    describe_snapshot,
+    compute_snapshot_info,
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
+from holdfast_coordinator.raft.storage.journal_reader import (
+    EntriesUnavailable,
+    read_committed_entries,
+)
 from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.testing.memory_disk import DiskOperation
 
@@ -83,11 +86,11 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             index=len(journal),
             term=1,
             output=store.new_temporary_name(len(journal)),
-            parameters=machine_compaction.job_parameters(limits),
+            parameters=machine_compaction.serialize_limits(limits),
         )
         if round_ == 2:  # once as the node does it: in a process, over pipes
             ended = subprocess.Popen(  # noqa: S603 - our own interpreter
-                machine_compaction.subprocess_command(),
+                machine_compaction.snapshot_subprocess_command(),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
@@ -124,7 +127,7 @@ def test_the_journal_may_be_written_while_it_is_read() -> None:
 
     def read(_step: DiskOperation) -> None:
         nonlocal found
-        entries = read_committed(
+        entries = read_committed_entries(
             life.directory.files,
             bytes.fromhex(life.directory.id),
             after=3,
@@ -157,7 +160,7 @@ def test_entries_that_were_cut_and_written_again_are_read_as_they_are_now() -> N
     for index in range(5, 12):
         journal.add(OWN + b"new", index, 2)
         journal.sync()
-    entries = read_committed(
+    entries = read_committed_entries(
         life.directory.files, bytes.fromhex(life.directory.id), after=2, through=9, through_term=2
     )
     assert [command[1:] for command, _, _ in entries] == [b"old"] * 2 + [b"new"] * 5
@@ -172,7 +175,7 @@ def test_a_journal_that_does_not_hold_what_was_asked_for_gives_nothing(
     life = Life(MemoryDisk())
     life.propose(*(b"%d" % number for number in range(9)))
     with pytest.raises(EntriesUnavailable):
-        read_committed(
+        read_committed_entries(
             life.directory.files,
             bytes.fromhex(life.directory.id),
             after=after,
@@ -373,7 +376,7 @@ async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
     await asyncio.sleep(0)
     payload = json.dumps([[90, 1, "later"]]).encode()
     receiver = SnapshotReceiver(life.store)
-    receiver.accept_offer(describe_snapshot(90, 1, payload))
+    receiver.accept_offer(compute_snapshot_info(90, 1, payload))
     receiver.receive_chunk(90, 0, payload)
     life.kernel._installer.begin(receiver.finish_if_complete(), "n2", 1)
     life.propose()
@@ -407,7 +410,7 @@ def test_entries_that_are_not_the_hosts_are_passed_over_and_unknown_ones_are_not
     """A new leader's NO_OP and an admission change nothing in the host's state."""
     life = Life(MemoryDisk())
     life.propose(b"one")
-    life.kernel._raft.append_command(encode_admission_entry("n9", "5a" * 16))
+    life.kernel._raft.append_command(encode_directory_admission_entry("n9", "5a" * 16))
     life.propose(b"two")
     info = life.take_snapshot()
     assert life.store.load(info.index)[1] == life.host.snapshot()

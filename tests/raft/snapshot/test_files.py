@@ -18,12 +18,12 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotHeader,
     SnapshotInfo,
     SnapshotStore,
+    compute_snapshot_info,
     decode_header,
-    describe_snapshot,
     encode_header,
     file_name,
-    inspect,
     parse_snapshot_index,
+    read_verified_snapshot,
     write_snapshot,
 )
 from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDirectory
@@ -50,7 +50,7 @@ def write(files: MemoryDirectory, *, index: int = 12, payload: bytes = PAYLOAD) 
 
 def test_what_is_written_is_read_back(files: MemoryDirectory) -> None:
     made = write(files)
-    assert made.newest == describe_snapshot(12, 3, PAYLOAD)
+    assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
     header, payload = made.load(12)
     assert (header, payload) == (SnapshotHeader(made.newest, "c", installed=False), PAYLOAD)
     assert made.open(made.newest).read(4, 5) == b"state"
@@ -72,7 +72,9 @@ def test_every_flipped_bit_and_every_missing_end_is_noticed(files: MemoryDirecto
 
 
 def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> None:
-    header = encode_header(SnapshotHeader(describe_snapshot(12, 3, PAYLOAD), "c", installed=True))
+    header = encode_header(
+        SnapshotHeader(compute_snapshot_info(12, 3, PAYLOAD), "c", installed=True)
+    )
     with pytest.raises(SnapshotFileError, match=r"format version 2.*newer version of holdfast"):
         decode_header(MAGIC + b"\2" + header[9:])
     with pytest.raises(SnapshotFileError, match="wrong magic number"):
@@ -117,7 +119,7 @@ def test_a_temporary_file_that_is_not_the_one_reported_is_not_adopted(
     files.create(name).write(0, cut)
     with pytest.raises(SnapshotFileError, match="bytes, "):
         made.commit_temporary(name, info)
-    assert made.newest == describe_snapshot(12, 3, PAYLOAD)
+    assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
 
 
 @pytest.mark.parametrize("call", ["create", "write", "sync", "rename", "sync directory"])
@@ -127,7 +129,7 @@ def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
     """While a leader's snapshot arrives: no space, or an error of the drive."""
     made = write(files)
     receiver = SnapshotReceiver(made)
-    info = describe_snapshot(30, 5, PAYLOAD)
+    info = compute_snapshot_info(30, 5, PAYLOAD)
 
     def fail(step: DiskOperation) -> None:
         if step.call == call:
@@ -144,28 +146,28 @@ def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
 
     with pytest.raises(SnapshotError, match="No space left"):
         arrive()
-    assert made.newest == describe_snapshot(12, 3, PAYLOAD)
-    found = store(files._disk.after_power_cut().directory(PATH))
+    assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
+    found = store(files._disk.copy_after_power_cut().directory(PATH))
     assert found.indices() == [12]
     assert found.load(12)[1] == PAYLOAD
 
 
 def test_inspect_reads_a_file_wherever_it_is(tmp_path: Path) -> None:
     """... and changes nothing; it checks every byte."""
-    info = describe_snapshot(12, 3, PAYLOAD)
+    info = compute_snapshot_info(12, 3, PAYLOAD)
     path = tmp_path / "copy of a snapshot"
     path.write_bytes(encode_header(SnapshotHeader(info, "c", installed=True)) + PAYLOAD)
     path.chmod(0o400)
-    assert inspect(path) == (SnapshotHeader(info, "c", installed=True), PAYLOAD)
+    assert read_verified_snapshot(path) == (SnapshotHeader(info, "c", installed=True), PAYLOAD)
     path.chmod(0o600)
     path.write_bytes(path.read_bytes()[:-1] + b"?")
     with pytest.raises(SnapshotFileError, match="SHA-256"):
-        inspect(path)
+        read_verified_snapshot(path)
 
 
 def test_more_bytes_than_announced_are_not_written(files: MemoryDirectory) -> None:
     receiver = SnapshotReceiver(store(files))
-    receiver.accept_offer(describe_snapshot(30, 5, b"four"))
+    receiver.accept_offer(compute_snapshot_info(30, 5, b"four"))
     assert receiver.receive_chunk(30, 0, b"fours") is None
     assert receiver.receive_chunk(30, 1, b"our") is None
     assert receiver.receive_chunk(31, 0, b"four") is None

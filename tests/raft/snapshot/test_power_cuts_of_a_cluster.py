@@ -101,7 +101,7 @@ class Unreliable(Nodes):
                     else effect._replace(offset=effect.offset + at, data=effect.data[at:])
                 )
                 self.torn += 1
-        return disk.after_power_cut(survivors)
+        return disk.copy_after_power_cut(survivors)
 
     def live(self, number: int) -> None:
         """A little of everything that a cluster does."""

@@ -108,7 +108,7 @@ def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
         index=index,
         term=term,
         output="snapshot-compared.tmp",
-        parameters=compaction.job_parameters(Limits()),
+        parameters=compaction.serialize_limits(Limits()),
     )
     compact(directory.files, job, compaction.LockTableReplayer)
     return (directory.path / job.output).read_bytes()[HEADER_BYTES:]
@@ -139,7 +139,7 @@ def assert_nothing_is_lost(locks: Locks) -> None:
     machine = Machine.restore(found[0])
     check_invariants(machine)
     for key, token in locks.granted.items():
-        assert machine.is_current(key, token)
+        assert machine.is_key_held_by_token(key, token)
 
 
 async def test_a_node_that_was_away_gets_a_snapshot_and_serves(locks: Locks) -> None:

@@ -21,8 +21,8 @@ from holdfast_coordinator.raft.snapshot.compactor import compact
 from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     SnapshotHeader,
+    compute_snapshot_info,
     decode_header,
-    describe_snapshot,
     encode_header,
     file_name,
 )
@@ -45,7 +45,7 @@ def test_a_start_goes_on_from_the_snapshot_and_the_rest_of_the_journal() -> None
     info = life.take_snapshot()
     life.propose(*WORDS[8:])
     assert life.journal[0][1] == info.index - 2
-    again = alone(life.disk.after_power_cut())
+    again = alone(life.disk.copy_after_power_cut())
     assert again.host.restored == [info.index]
     again.propose(b"next")
     assert words(again) == [*WORDS, b"next"]
@@ -63,12 +63,15 @@ def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
     def crash(step: DiskOperation) -> None:
         nonlocal tried
         steps.add(f"{step.call} {'journal' if 'journal' in step.name else 'snapshot'}")
-        for left in (*life.disk.power_cuts(stride=150), life.disk.after_kill()):
+        for left in (
+            *life.disk.possible_power_cut_states(stride=150),
+            life.disk.copy_after_process_kill(),
+        ):
             found = alone(left)
             found.propose(b"next")
             assert words(found) == [*WORDS, b"next"]
             assert len(found.names) == 1
-            found = alone(found.disk.after_power_cut())
+            found = alone(found.disk.copy_after_power_cut())
             found.propose()
             assert words(found) == [*WORDS, b"next"]
             tried += 1
@@ -88,10 +91,10 @@ def test_d1_what_an_orphaned_compactor_does_later_changes_nothing() -> None:
     life.propose(*WORDS[:4])
     job = life.job()
     life.propose(*WORDS[4:])
-    second = alone(life.disk.after_kill())
+    second = alone(life.disk.copy_after_process_kill())
     compact(second.directory.files, job, replayer)
     for _ in range(2):
-        second = alone(second.disk.after_kill())
+        second = alone(second.disk.copy_after_process_kill())
         second.propose()
         assert words(second) == WORDS
         assert second.names == []
@@ -100,7 +103,7 @@ def test_d1_what_an_orphaned_compactor_does_later_changes_nothing() -> None:
 def test_d32_no_two_lives_of_a_node_share_a_temporary_name() -> None:
     life = alone(MemoryDisk())
     names = {life.store.new_temporary_name(7), life.store.new_temporary_name(7)}
-    again = alone(life.disk.after_kill())
+    again = alone(life.disk.copy_after_process_kill())
     assert len(names | {again.store.new_temporary_name(7)}) == 3
 
 
@@ -127,7 +130,7 @@ class Followed:
         self.say()
 
     def install(self) -> list[Message]:
-        info = describe_snapshot(50, 2, self.PAYLOAD)
+        info = compute_snapshot_info(50, 2, self.PAYLOAD)
         kernel = self.life.kernel
         kernel.receive("n3", SnapshotOffer(2, 1, 50, 2, info.length, info.digest))
         self.say()
@@ -163,7 +166,7 @@ def test_a_crash_at_any_step_of_an_installation_leaves_the_old_or_the_new_one_wh
         tried += 1
 
     def crash(_step: DiskOperation) -> None:
-        for left in (*disk.power_cuts(stride=150), disk.after_kill()):
+        for left in (*disk.possible_power_cut_states(stride=150), disk.copy_after_process_kill()):
             check(left)
 
     disk.before = crash
@@ -172,7 +175,7 @@ def test_a_crash_at_any_step_of_an_installation_leaves_the_old_or_the_new_one_wh
     assert seen == {20, 50}
     assert tried > 60
     seen.clear()
-    check(disk.after_power_cut())
+    check(disk.copy_after_power_cut())
     assert seen == {50}
 
 
@@ -184,7 +187,7 @@ def test_a_crash_in_the_recovery_from_a_crash_is_recovered_from() -> None:
 
     def stop(step: DiskOperation) -> None:
         if step.call == "write" and "journal" in step.name and node.life.names:
-            stopped.append(node.life.disk.after_power_cut())
+            stopped.append(node.life.disk.copy_after_power_cut())
 
     node.life.disk.before = stop
     node.install()
@@ -193,7 +196,7 @@ def test_a_crash_in_the_recovery_from_a_crash_is_recovered_from() -> None:
 
     def power_cut(_step: DiskOperation) -> None:
         nonlocal starts
-        for left in disk.power_cuts(stride=40):
+        for left in disk.possible_power_cut_states(stride=40):
             assert Life(left, peers=("n2", "n3")).kernel.last_index == 50
             starts += 1
 
@@ -234,9 +237,9 @@ def test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start
     life.propose(*WORDS)
     life.take_snapshot()
     flip(life, life.names[0], at)
-    before = life.disk.after_power_cut()
+    before = life.disk.copy_after_power_cut()
     with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*replace the node"):
-        alone(life.disk.after_power_cut())
+        alone(life.disk.copy_after_power_cut())
     assert before.contents(PATH, life.names[0]) == life.disk.contents(PATH, life.names[0])
 
 
@@ -245,7 +248,7 @@ def test_a_damaged_snapshot_is_passed_over_while_an_older_one_and_the_journal_sa
 ):
     life = two_snapshots(keep=100)
     flip(life, life.names[1], -1)
-    found = alone(life.disk.after_power_cut())
+    found = alone(life.disk.copy_after_power_cut())
     found.propose(b"next")
     assert words(found) == [*WORDS, b"next"]
     assert found.host.restored == [found.store.newest.index]
@@ -256,7 +259,7 @@ def test_a_damaged_snapshot_is_passed_over_while_the_journal_has_everything() ->
     life.propose(*WORDS)
     life.take_snapshot(keep=100)
     flip(life, life.names[0], -1)
-    found = alone(life.disk.after_power_cut())
+    found = alone(life.disk.copy_after_power_cut())
     found.propose()
     assert words(found) == WORDS
 
@@ -265,7 +268,7 @@ def test_an_older_snapshot_is_not_enough_when_the_journal_begins_behind_it() -> 
     life = two_snapshots(keep=1)
     flip(life, life.names[1], -1)
     with pytest.raises(SnapshotError, match="newest usable snapshot"):
-        alone(life.disk.after_power_cut())
+        alone(life.disk.copy_after_power_cut())
 
 
 def test_d16_a_journal_whose_snapshot_is_missing_stops_the_start() -> None:
@@ -276,7 +279,7 @@ def test_d16_a_journal_whose_snapshot_is_missing_stops_the_start() -> None:
     life.directory.files.remove(life.names[0])
     life.directory.files.sync()
     with pytest.raises(SnapshotError, match="snapshot of the earlier entries is missing"):
-        alone(life.disk.after_power_cut())
+        alone(life.disk.copy_after_power_cut())
 
 
 def test_a_snapshot_whose_journal_is_missing_stops_the_start() -> None:
@@ -289,7 +292,7 @@ def test_a_snapshot_whose_journal_is_missing_stops_the_start() -> None:
             life.directory.files.remove(name)
     life.directory.files.sync()
     with pytest.raises(SnapshotError, match="vote"):
-        alone(life.disk.after_power_cut())
+        alone(life.disk.copy_after_power_cut())
 
 
 def test_a_snapshot_of_another_cluster_is_not_used() -> None:
@@ -301,7 +304,7 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
     foreign = encode_header(SnapshotHeader(info, "other", installed=False)) + data[HEADER_BYTES:]
     life.disk.damage(PATH, life.names[0], foreign)
     with pytest.raises(SnapshotError, match="belongs to cluster other"):
-        alone(life.disk.after_power_cut())
+        alone(life.disk.copy_after_power_cut())
 
 
 def test_a_journal_that_lost_its_end_is_not_taken_for_an_interrupted_installation() -> None:
@@ -315,7 +318,7 @@ def test_a_journal_that_lost_its_end_is_not_taken_for_an_interrupted_installatio
     }
     life.propose(*WORDS[4:])
     life.take_snapshot(keep=100)
-    left = life.disk.after_power_cut()
+    left = life.disk.copy_after_power_cut()
     for name in left.directory(PATH).names():
         if name.startswith(("journal-", "vote")):
             if name in old:

@@ -110,7 +110,7 @@ def test_a_cluster_goes_on_from_the_state_that_it_was_given(names: tuple[str, ..
         assert [each[2] for each in cluster.hosts[name].state] == ["old", "new"]
         assert cluster.hosts[name].state[-1][0] > SEED.index
         assert cluster.kernel(name).term > SEED.term
-    after = {name: disk.after_power_cut() for name, disk in cluster.disks.items()}
+    after = {name: disk.copy_after_power_cut() for name, disk in cluster.disks.items()}
     again = Founding(names, after)
     again.elect()
     again.run_for(1)
@@ -144,7 +144,7 @@ def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
 def test_a_node_that_has_met_all_is_met_by_one_that_has_not_heard_of_it() -> None:
     """time 0: n1 has accepted n2, and n2 dies before it has noted that; time 1: n2 comes back: n1 founds nothing any more."""
     disks = seeded()
-    before = disks["n2"].after_power_cut()
+    before = disks["n2"].copy_after_power_cut()
     cluster = Founding(THREE, disks)
     cluster.elect()
     cluster.crash("n2")
@@ -173,7 +173,7 @@ def admitted(cluster: Founding, name: str) -> None:
     """The leader lets in the directory with which it came, and one more entry is replicated."""
     leader = cluster.elect()
     directory = cluster.books[leader].refused[name]
-    assert cluster.kernel(leader).propose_admission(name, directory)
+    assert cluster.kernel(leader).propose_directory_admission(name, directory)
     cluster.run_for(1)
     for other in set(cluster.names) - {name}:
         cluster._connect(other, name)  # it tries again, as the transport does
@@ -251,7 +251,7 @@ def interrupted(steps: int) -> MemoryDisk | None:
     try:
         seed_data_directories(SEED, {"n1": place("n1")}, ("n1",), disk=disk)
     except Killed:
-        return disk.after_power_cut()
+        return disk.copy_after_power_cut()
     return None
 
 

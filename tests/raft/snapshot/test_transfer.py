@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot import compaction, snapshot_transfer
-from holdfast_coordinator.raft.snapshot.snapshots import describe_snapshot
+from holdfast_coordinator.raft.snapshot.snapshots import compute_snapshot_info
 from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 
 PIECE = 64
@@ -277,7 +277,7 @@ PAYLOAD = b'[[50, 1, "state"]]'
 def offer(
     index: int = 50, *, term: int = 1, stamp: int = 1, payload: bytes = PAYLOAD
 ) -> SnapshotOffer:
-    info = describe_snapshot(index, term, payload)
+    info = compute_snapshot_info(index, term, payload)
     return SnapshotOffer(term, stamp, index, info.term, info.length, info.digest)
 
 
@@ -332,7 +332,7 @@ def test_a_snapshot_that_the_host_cannot_read_stops_the_node_and_replaces_nothin
     life.kernel.receive("n2", SnapshotChunk(1, 2, 50, 0, unreadable))
     with pytest.raises(EngineFailure, match="cannot be used by this version"):
         life.read_snapshot()
-    again = follower(life.disk.after_kill())
+    again = follower(life.disk.copy_after_process_kill())
     assert (again.names, again.store.newest) == ([], None)
 
 
@@ -399,7 +399,7 @@ def test_a_snapshot_of_an_earlier_leader_is_installed_and_acknowledged_to_nobody
 
 def test_a_power_cut_while_the_host_reads_leaves_the_old_state() -> None:
     life = reading()
-    again = follower(life.disk.after_power_cut())
+    again = follower(life.disk.copy_after_power_cut())
     assert (again.kernel.last_index, again.names, again.store.newest) == (20, [], None)
 
 

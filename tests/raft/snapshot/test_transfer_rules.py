@@ -21,7 +21,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
     SnapshotStore,
-    describe_snapshot,
+    compute_snapshot_info,
     file_name,
     write_snapshot,
 )
@@ -77,7 +77,7 @@ class TestTheLeader:
     def test_it_offers_what_it_has_once_in_a_while(self) -> None:
         """Not with every append that cannot be sent."""
         leader = Leader()
-        info = describe_snapshot(12, 3, PAYLOAD)
+        info = compute_snapshot_info(12, 3, PAYLOAD)
         assert leader.offer() == SnapshotOffer(4, 1, 12, 3, len(PAYLOAD), info.digest)
         assert leader.offer(after=EVERY / 2) is None
         again = leader.offer(after=EVERY / 2)
@@ -161,7 +161,7 @@ class TestTheFollower:
 
     def test_it_takes_the_next_piece_and_no_other(self) -> None:
         """Of the snapshot that was offered last, and not beyond its end."""
-        receiver, info = self.receiver(), describe_snapshot(12, 3, PAYLOAD)
+        receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
         assert receiver.receive_chunk(12, 0, b"x") is None
         assert receiver.accept_offer(info) == 0
         assert receiver.receive_chunk(12, 0, PAYLOAD[:40]) == 40
@@ -179,16 +179,16 @@ class TestTheFollower:
     def test_another_offer_takes_its_place(self) -> None:
         """Nothing is left of the first one."""
         receiver = self.receiver()
-        receiver.accept_offer(describe_snapshot(12, 3, PAYLOAD))
+        receiver.accept_offer(compute_snapshot_info(12, 3, PAYLOAD))
         receiver.receive_chunk(12, 0, PAYLOAD[:40])
-        assert receiver.accept_offer(describe_snapshot(13, 3, PAYLOAD)) == 0
+        assert receiver.accept_offer(compute_snapshot_info(13, 3, PAYLOAD)) == 0
         assert len(receiver.store._files.names()) == 1
         receiver.discard()
         receiver.discard()
         assert receiver.store._files.names() == []
 
     def test_what_is_not_what_was_offered_is_thrown_away(self) -> None:
-        receiver, info = self.receiver(), describe_snapshot(12, 3, PAYLOAD)
+        receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
         receiver.accept_offer(info)
         receiver.receive_chunk(12, 0, PAYLOAD[::-1])
         with pytest.raises(SnapshotFileError):
@@ -204,7 +204,7 @@ def test_a_snapshot_is_synced_as_it_comes() -> None:
     disk = MemoryDisk()
     store = SnapshotStore(disk.directory(PATH), cluster="c", life=1)
     piece = bytes(SYNC_BYTES // 2)
-    writer = store.receive(describe_snapshot(12, 3, piece * 5))
+    writer = store.receive(compute_snapshot_info(12, 3, piece * 5))
     calls: list[str] = []
     disk.before = lambda step: calls.append(step.call)
     for _ in range(5):
@@ -233,13 +233,13 @@ def test_no_file_stays_open(tmp_path: Path) -> None:
         assert store.load(index)[1] == PAYLOAD
         assert sender.next_offer("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
     sender.close()
-    receiver.accept_offer(describe_snapshot(30, 3, PAYLOAD))
+    receiver.accept_offer(compute_snapshot_info(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD[::-1])
     with pytest.raises(SnapshotFileError):
         receiver.finish_if_complete()
-    receiver.accept_offer(describe_snapshot(30, 3, PAYLOAD))
+    receiver.accept_offer(compute_snapshot_info(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD)
     assert receiver.finish_if_complete() is not None
-    receiver.accept_offer(describe_snapshot(31, 3, PAYLOAD))
+    receiver.accept_offer(compute_snapshot_info(31, 3, PAYLOAD))
     receiver.close()
     assert count() == before

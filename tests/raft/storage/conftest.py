@@ -43,11 +43,11 @@ class Store:
         return Store(disk, self.segment_bytes)
 
     def killed(self) -> Store:
-        return self.again(self.disk.after_kill())
+        return self.again(self.disk.copy_after_process_kill())
 
     def power_cut(self) -> Store:
         """Everything that was not synced is gone."""
-        return self.again(self.disk.after_power_cut())
+        return self.again(self.disk.copy_after_power_cut())
 
     def names(self) -> list[str]:
         return self.directory.files.names()

@@ -78,7 +78,7 @@ def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
         (data[:second].ljust(len(data), b"\0"), "was once on disk"),
     ):
         filled.disk.damage(filled.path, SEGMENT, left)
-        refusing = filled.disk.after_kill()
+        refusing = filled.disk.copy_after_process_kill()
         with pytest.raises(JournalError, match=why):
             filled.again(refusing)
         assert refusing.contents(filled.path, SEGMENT) == left, "it is kept as it was found"
@@ -112,7 +112,7 @@ def test_a_missing_segment_is_noticed_wherever_it_was(store) -> None:
     names = [name for name in store.names() if name.endswith(".segment")]
     assert len(names) >= 4
     for name in names:
-        left = store.disk.after_kill()
+        left = store.disk.copy_after_process_kill()
         left.directory(store.path).remove(name)
         with pytest.raises(JournalError, match="missing") as caught:
             store.again(left)
@@ -206,7 +206,7 @@ def test_a_command_that_looks_like_a_group_is_only_a_command(big_store) -> None:
 
     def cut(step) -> None:
         if step.call == "sync":
-            cuts.extend(big_store.disk.power_cuts(stride=3))
+            cuts.extend(big_store.disk.possible_power_cut_states(stride=3))
 
     big_store.disk.before = cut
     big_store.journal.sync()
@@ -244,7 +244,7 @@ def test_a_segment_that_was_cut_anywhere_is_refused(filled) -> None:
         if length % filled.reserve_bytes:
             filled.disk.damage(filled.path, SEGMENT, data[:length])
             with pytest.raises(JournalError, match=r"has been truncated|was once on disk"):
-                filled.again(filled.disk.after_kill())
+                filled.again(filled.disk.copy_after_process_kill())
 
 
 def unsealed(store, payload: bytes) -> tuple[int, bytes]:
@@ -271,7 +271,7 @@ def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -
             JournalError,
             match=r"has changed since|from another copy of the journal|where entry \d+ was expected",
         ):
-            big_store.again(big_store.disk.after_kill())
+            big_store.again(big_store.disk.copy_after_process_kill())
 
 
 def test_a_group_of_which_a_sector_or_the_end_never_arrived_is_dropped(big_store) -> None:
@@ -284,4 +284,4 @@ def test_a_group_of_which_a_sector_or_the_end_never_arrived_is_dropped(big_store
             torn = bytearray(data)
             torn[missing.start : missing.stop] = bytes(len(missing))
             big_store.disk.damage(big_store.path, SEGMENT, bytes(torn))
-            assert big_store.again(big_store.disk.after_kill()).commands == [b"before"]
+            assert big_store.again(big_store.disk.copy_after_process_kill()).commands == [b"before"]

@@ -133,7 +133,7 @@ def test_no_power_cut_ever_repeats_a_boot_or_blocks_a_start() -> None:
 
     def cut(_) -> None:
         nonlocal tried
-        for left in disk.power_cuts():
+        for left in disk.possible_power_cut_states():
             assert opened(left).boot > returned
             tried += 1
 

@@ -75,7 +75,9 @@ def test_a_group_of_entries_costs_one_sync_of_one_file(big_store) -> None:
 
 def test_the_observer_is_told_how_long_a_sync_took(store) -> None:
     ticks = iter([10.0, 10.5])
-    journal = Journal(store.again(store.disk.after_kill()).directory, clock=lambda: next(ticks))
+    journal = Journal(
+        store.again(store.disk.copy_after_process_kill()).directory, clock=lambda: next(ticks)
+    )
     seen: list[float] = []
     journal.sync_observer = seen.append
     journal.sync()
@@ -274,7 +276,7 @@ def test_after_an_error_of_the_disk_nothing_is_ever_durable_again(store, call, c
             use()
     assert store.journal.durable_index == durable
     store.journal._destroy()
-    for disk in (store.disk.after_power_cut(), store.disk.after_kill()):
+    for disk in (store.disk.copy_after_power_cut(), store.disk.copy_after_process_kill()):
         assert store.again(disk).commands[:durable] == acknowledged
 
 

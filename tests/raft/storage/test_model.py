@@ -92,12 +92,12 @@ class Against(RuleBasedStateMachine):
     def stop(self) -> None:
         self.journal._destroy()
         self.safe()
-        self.disk = self.disk.after_power_cut()
+        self.disk = self.disk.copy_after_power_cut()
         self.open()
 
     @rule()
     def kill(self) -> None:
-        self.disk = self.disk.after_kill()
+        self.disk = self.disk.copy_after_process_kill()
         self.open()
         self.back_to_safe()
 
@@ -130,7 +130,7 @@ class Against(RuleBasedStateMachine):
                     if survives == "beginning"
                     else effect._replace(offset=effect.offset + middle, data=effect.data[middle:])
                 )
-        self.disk = self.disk.after_power_cut(survivors)
+        self.disk = self.disk.copy_after_power_cut(survivors)
         self.open()
         # All that is found at a start is on disk, so durable_index says where an empty log goes on.
         found_log = self.journal[:], self.journal.durable_index + 1

@@ -107,7 +107,7 @@ def test_a_power_cut_at_any_step_leaves_the_old_or_the_new(store, big_store, sto
     def power_cut(_) -> None:
         nonlocal tried
         # Every byte for the basic writes; the longer stories repeat those with larger ones.
-        for left in store.disk.power_cuts(stride=1 if story in EVERY_BYTE else 7):
+        for left in store.disk.possible_power_cut_states(stride=1 if story in EVERY_BYTE else 7):
             found = store.again(left)
             assert state(found.journal) in allowed
             assert not left.unsynced, "what a node has read and may act upon is on disk"
@@ -134,7 +134,7 @@ def test_the_first_start_can_be_interrupted_anywhere(store) -> None:
 
     def power_cut(_) -> None:
         nonlocal starts
-        for left in disk.power_cuts(stride=16):
+        for left in disk.possible_power_cut_states(stride=16):
             assert state(fresh(left).journal) == ((), (0, None))
             starts += 1
 
@@ -153,10 +153,10 @@ def test_the_repair_of_a_torn_tail_can_be_interrupted_too(store) -> None:
     def torn_groups(step) -> None:
         if step.call != "sync":
             return
-        for left in store.disk.power_cuts(stride=5):
+        for left in store.disk.possible_power_cut_states(stride=5):
 
             def power_cut(_, left=left) -> None:
-                for again in left.power_cuts(stride=64):
+                for again in left.possible_power_cut_states(stride=64):
                     commands = store.again(again).commands
                     assert commands[:1] == [b"a"]
                     assert commands[1:] in possible
@@ -232,12 +232,12 @@ def test_no_power_cut_during_the_start_after_a_kill_loses_the_older_vote(store) 
 
     with pytest.raises(Killed):
         store.journal.sync()
-    left = store.disk.after_kill()
+    left = store.disk.copy_after_process_kill()
     starts = 0
 
     def power_cut(_) -> None:
         nonlocal starts
-        for again in left.power_cuts(stride=100):
+        for again in left.possible_power_cut_states(stride=100):
             assert state(store.again(again).journal)[1] in ((6, "n2"), (7, "n3"))
             starts += 1
 
@@ -253,7 +253,7 @@ def test_nothing_of_a_torn_tail_is_left_behind_the_log(store) -> None:
     store.add(b"torn" * 10)
     cuts = []
     store.disk.before = lambda step: cuts.extend(
-        store.disk.power_cuts(stride=9) if step.call == "sync" else []
+        store.disk.possible_power_cut_states(stride=9) if step.call == "sync" else []
     )
     store.journal.sync()
     for left in cuts:

@@ -14,8 +14,11 @@ from holdfast_coordinator.raft.storage.datadir import (
     DataDirectory,
 )
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
-from holdfast_coordinator.raft.storage.verification import inspect_journal
+from holdfast_coordinator.raft.storage.journal_reader import (
+    EntriesUnavailable,
+    read_committed_entries,
+)
+from holdfast_coordinator.raft.storage.verification import read_verified_journal
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -43,7 +46,7 @@ class TestInspection:
         """Also while the node runs."""
         journal = write(tmp_path / "n1", b"a", b"b", b"c")
         before = contents(tmp_path / "n1")
-        found = inspect_journal(tmp_path / "n1")
+        found = read_verified_journal(tmp_path / "n1")
         assert (found.cluster, found.node, found.boots) == ("c", "n1", 1)
         assert (found.term, found.vote, found.segments) == (4, "n2", 1)
         assert (found.first_index, found.last_index, found.commit_index) == (1, 3, 3)
@@ -51,11 +54,11 @@ class TestInspection:
         assert found.torn_bytes == 0
         assert contents(tmp_path / "n1") == before
         journal._destroy()
-        assert inspect_journal(tmp_path / "n1").entries == found.entries
+        assert read_verified_journal(tmp_path / "n1").entries == found.entries
 
     def test_an_empty_journal_has_no_first_entry(self, tmp_path: Path) -> None:
         write(tmp_path / "n1")
-        found = inspect_journal(tmp_path / "n1")
+        found = read_verified_journal(tmp_path / "n1")
         assert (found.first_index, found.last_index, found.entries) == (0, 0, ())
 
     def test_a_group_that_never_arrived_whole_is_torn(self, tmp_path: Path) -> None:
@@ -69,7 +72,7 @@ class TestInspection:
         first_sector = -(-end // SECTOR) + 1
         data[first_sector * SECTOR :] = bytes(len(data) - first_sector * SECTOR)
         segment.write_bytes(data)
-        found = inspect_journal(tmp_path / "n1")
+        found = read_verified_journal(tmp_path / "n1")
         assert found.entries == ((b"a", 1, 3),)
         assert found.torn_bytes == first_sector * SECTOR - end
 
@@ -88,14 +91,14 @@ class TestInspection:
         for path in (tmp_path / "n1").glob(lacks):
             path.unlink()
         with pytest.raises(JournalError, match=sentence):
-            inspect_journal(tmp_path / "n1")
+            read_verified_journal(tmp_path / "n1")
 
     @pytest.mark.parametrize("name", [IDENTITY_FILE, BOOT_COUNTER_FILE])
     def test_a_damaged_file_is_a_sentence_too(self, tmp_path: Path, name: str) -> None:
         write(tmp_path / "n1", b"a")
         (tmp_path / "n1" / name).write_bytes(b"{}")
         with pytest.raises(JournalError, match="cannot be read"):
-            inspect_journal(tmp_path / "n1")
+            read_verified_journal(tmp_path / "n1")
 
     def test_a_journal_that_would_not_start_is_refused_alike(self, tmp_path: Path) -> None:
         """By the same sentence, for the files where they are."""
@@ -104,14 +107,14 @@ class TestInspection:
         (segment,) = (tmp_path / "copy").glob("*.segment")
         segment.write_bytes(segment.read_bytes().replace(b"a", b"b", 1))
         with pytest.raises(JournalError, match=r"copy/journal-.*offset"):
-            inspect_journal(tmp_path / "copy")
+            read_verified_journal(tmp_path / "copy")
 
 
 class TestReadingWhatIsCommitted:
     """`store` has a handful of entries in each segment."""
 
     def read(self, store, after: int, through: int, term: int = 1) -> list[int]:
-        entries = read_committed(
+        entries = read_committed_entries(
             store.directory.files,
             bytes.fromhex(store.directory.id),
             after=after,

@@ -121,8 +121,8 @@ class Door:
         mine = frames.encode_hello("c", "n1", "n2", bytes(32))
         self.feed(framed(mine))
         theirs = bytes(self.pipe.written[4 : -frames.PROOF_BYTES])
-        self.feed(framed(frames.compute_proof(b"secret", b"dialer", mine, theirs)))
-        self.key = frames.compute_proof(b"secret", b"dialer key", mine, theirs)
+        self.feed(framed(frames.compute_handshake_hmac(b"secret", b"dialer", mine, theirs)))
+        self.key = frames.compute_handshake_hmac(b"secret", b"dialer key", mine, theirs)
         body = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
         self.feed(frames.pack_frame(self.key, frames.VERDICT_SEQUENCE, body))
         assert self.events == [("connected", "n1")]
@@ -205,7 +205,7 @@ _directory = st.binary(min_size=16, max_size=16).map(bytes.hex)
 _command = st.one_of(
     st.just(schema.ENTRY_NO_OP),
     st.binary(max_size=ENTRY_BYTES_MAX).map(lambda rest: schema.ENTRY_APPLICATION + rest),
-    st.tuples(_name, _directory).map(lambda given: schema.encode_admission_entry(*given)),
+    st.tuples(_name, _directory).map(lambda given: schema.encode_directory_admission_entry(*given)),
 )
 
 
@@ -442,7 +442,7 @@ def test_a_verdict_means_exactly_what_it_says(kind: Any, code: Any, admission: A
     """True is no index of an admission, nor is 1.0."""
     body = msgpack.packb([kind, code, admission])
     try:
-        verdict = frames.decode_verdict(body)
+        verdict = frames.decode_handshake_verdict(body)
     except frames.ConnectionRejected:
         return
     assert msgpack.packb([frames.KIND_VERDICT, verdict.code, verdict.admission]) == body
@@ -603,7 +603,7 @@ def test_hostile_bodies_cost_little_memory_and_time(what: str, body: bytes) -> N
         with pytest.raises(frames.ConnectionRejected):
             frames.decode_body(body, ENTRY_BYTES_MAX)
         with pytest.raises(frames.ConnectionRejected):
-            frames.decode_verdict(body)
+            frames.decode_handshake_verdict(body)
         assert tracemalloc.get_traced_memory()[1] < PEAK_BYTES_MAX, what
     finally:
         tracemalloc.stop()

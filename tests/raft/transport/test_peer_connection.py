@@ -76,14 +76,14 @@ class Wire:
         self.unread = 0
         """Bytes in the send buffer."""
         self.limits: dict[str, int] = {}
-        self.is_aborted = self.has_ended = False
+        self.is_aborted = self.has_session_ended = False
 
     def write(self, data: bytes) -> None:
         assert not self.is_aborted
         self.written.append(bytes(data))
 
     def write_eof(self) -> None:
-        self.has_ended = True
+        self.has_session_ended = True
 
     def abort(self) -> None:
         self.is_aborted = True
@@ -170,7 +170,7 @@ async def test_frames_may_arrive_in_any_pieces(time: Time) -> None:
 
 async def test_frames_and_bytes_are_counted(pair: Pair) -> None:
     """Of frames alone: the handshake is none."""
-    pair.one.network.send_payloads("n2", [b"x" * 100])
+    pair.one.network.send_application_messages("n2", [b"x" * 100])
     (frame,) = pair.one.wire.written
     pair.carry()
     sent, received = pair.one.network.stats, pair.two.network.stats
@@ -191,7 +191,7 @@ class TestSilence:
             pair.carry()
         assert len(pair.one.ears.events) == 1
         time.pass_by(PING_SECONDS / 2)
-        pair.one.network.send_payloads("n2", [b"x"])
+        pair.one.network.send_application_messages("n2", [b"x"])
         pair.carry()
         time.pass_by(PING_SECONDS / 2)
         assert (len(pair.one.wire.written), len(pair.two.wire.written)) == (0, 1)
@@ -267,20 +267,20 @@ class TestAFullBuffer:
         one.connection.pause_writing()
         one.wire.unread = SEND_BUFFER_MAX_BYTES
         assert one.network.unsent_bytes("n2") == SEND_BUFFER_MAX_BYTES
-        one.network.send_payloads("n2", [b"x"])
+        one.network.send_application_messages("n2", [b"x"])
         assert len(one.wire.written) == 1
         one.wire.unread += 1
-        one.network.send_payloads("n2", [b"x"])
+        one.network.send_application_messages("n2", [b"x"])
         assert one.rejected == {"send buffer overflow": 1}
         assert one.wire.is_aborted
-        one.network.send_payloads("n2", [b"x"])
+        one.network.send_application_messages("n2", [b"x"])
         assert len(one.wire.written) == 1
         assert one.network.unsent_bytes("n2") == 0
 
 
 async def test_a_closed_connection_delivers_nothing(pair: Pair, time: Time) -> None:
     """Whatever the loop has read already. Nor does it ping."""
-    pair.one.network.send_payloads("n2", [b"late"])
+    pair.one.network.send_application_messages("n2", [b"late"])
     pair.two.network.disconnect("n1")
     assert pair.two.wire.is_aborted
     pair.carry()
@@ -304,8 +304,8 @@ async def test_a_peer_may_be_sent_away_as_it_comes(
 
 async def test_nothing_is_sent_where_there_is_no_connection(pair: Pair) -> None:
     """The network may lose anything; an empty list is no frame."""
-    pair.one.network.send_payloads("n2", [])
-    pair.one.network.send_payloads("n3", [b"x"])
+    pair.one.network.send_application_messages("n2", [])
+    pair.one.network.send_application_messages("n3", [b"x"])
     pair.one.network.send_messages("n3", [TermNotice(1)])
     assert not pair.one.wire.written
     assert pair.one.network.unsent_bytes("n3") == 0

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import uvloop
-from test_transport import Ears, Stranger, free_ports
+from test_transport import Ears, Stranger, find_free_ports
 from tls_files import FAR_AHEAD, LONG_AGO, Authority
 
 from holdfast_coordinator.config import certificates
@@ -66,7 +66,7 @@ Make = Callable[[str, PeerCertificates | None], Made]
 
 def cluster_of(size: int) -> Make:
     """Makes its nodes, which are not started."""
-    members = {f"n{n}": ("127.0.0.1", port) for n, port in enumerate(free_ports(size), 1)}
+    members = {f"n{n}": ("127.0.0.1", port) for n, port in enumerate(find_free_ports(size), 1)}
 
     def make(node: str, shows: PeerCertificates | None) -> Made:
         ears = Ears()
@@ -120,7 +120,7 @@ async def test_three_nodes_speak_over_tls(make: Make, authority: Authority) -> N
     for name, (network, _) in nodes.items():
         for other in nodes.keys() - {name}:
             network.send_messages(other, [TermNotice(number) for number in range(50)])
-            network.send_payloads(other, [large, name.encode()])
+            network.send_application_messages(other, [large, name.encode()])
     for name, (network, ears) in nodes.items():
         await ears.until(lambda ears=ears: sum(e[0] == "payload" for e in ears.events) == 4)  # type: ignore[misc]
         for other in nodes.keys() - {name}:
@@ -150,7 +150,7 @@ def test_it_is_the_same_on_the_event_loop_of_production(tmp_path: Path) -> None:
             await ears_one.until(lambda: ("connected", "n2") in ears_one.events)
             await ears_two.until(lambda: ("connected", "n1") in ears_two.events)
             large = os.urandom(one.config.frame_bytes_max - 100)
-            one.send_payloads("n2", [large])
+            one.send_application_messages("n2", [large])
             await ears_two.until(lambda: ("payload", ("n1", large)) in ears_two.events)
             plain = await Stranger.connect(two)
             plain.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
@@ -269,7 +269,7 @@ async def test_the_secret_is_still_asked_for(make: Make, authority: Authority) -
     mine = frames.encode_hello("c", "n1", "n2", bytes(32))
     peer.write(mine)
     theirs = (await peer.read())[: -frames.PROOF_BYTES]
-    peer.write(frames.compute_proof(b"another", b"dialer", mine, theirs))
+    peer.write(frames.compute_handshake_hmac(b"another", b"dialer", mine, theirs))
     await peer.closed()
     assert network.stats.rejected == {"wrong secret": 1}
     assert ears.events == []

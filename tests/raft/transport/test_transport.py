@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.core.messages import Append, Message, TermNotice
 from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYTES, TransportConfig
@@ -85,7 +85,7 @@ def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[PeerNetwor
 @pytest.fixture
 async def pair() -> AsyncIterator[tuple[PeerNetwork, Ears, PeerNetwork, Ears]]:
     """n1 and n2, connected."""
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     one, ears_one = network("n1", ports)
     two, ears_two = network("n2", ports)
     await two.start()
@@ -133,17 +133,17 @@ class Stranger:
         mine = frames.encode_hello("c", name, "n2", os.urandom(32))
         self.write(mine)
         theirs = (await self.read())[: -frames.PROOF_BYTES]
-        self.write(frames.compute_proof(secret, b"dialer", mine, theirs))
+        self.write(frames.compute_handshake_hmac(secret, b"dialer", mine, theirs))
         self.writer.write(verdict(secret, mine, theirs))
-        their_key = frames.compute_proof(secret, b"acceptor key", mine, theirs)
+        their_key = frames.compute_handshake_hmac(secret, b"acceptor key", mine, theirs)
         body = frames.verify_frame(their_key, frames.VERDICT_SEQUENCE, await self.read())
-        assert frames.decode_verdict(body).code == "accepted"
-        return frames.compute_proof(secret, b"dialer key", mine, theirs), their_key
+        assert frames.decode_handshake_verdict(body).code == "accepted"
+        return frames.compute_handshake_hmac(secret, b"dialer key", mine, theirs), their_key
 
 
 def verdict(secret: bytes, mine: bytes, theirs: bytes) -> bytes:
     """A dialer's first frame: it accepts the other."""
-    key = frames.compute_proof(secret, b"dialer key", mine, theirs)
+    key = frames.compute_handshake_hmac(secret, b"dialer key", mine, theirs)
     body = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
     return frames.pack_frame(key, frames.VERDICT_SEQUENCE, body)
 
@@ -151,7 +151,7 @@ def verdict(secret: bytes, mine: bytes, theirs: bytes) -> bytes:
 @pytest.fixture
 async def two() -> AsyncIterator[tuple[PeerNetwork, Ears]]:
     """n2 alone, waiting to be called."""
-    made, ears = network("n2", free_ports(2))
+    made, ears = network("n2", find_free_ports(2))
     await made.start()
     yield made, ears
     await made.stop()
@@ -163,8 +163,8 @@ async def test_messages_and_payloads_arrive_in_order(
     """Both kinds, in both directions, many at once."""
     one, ears_one, two, ears_two = pair
     one.send_messages("n2", [TermNotice(number) for number in range(100)])
-    one.send_payloads("n2", [b"a", b"b"])
-    two.send_payloads("n1", [b"c"])
+    one.send_application_messages("n2", [b"a", b"b"])
+    two.send_application_messages("n1", [b"c"])
     await ears_two.until(lambda: len(ears_two.events) == 103)
     await ears_one.until(lambda: len(ears_one.events) == 2)
     assert [e[1][1] for e in ears_two.events[1:]] == [*map(TermNotice, range(100)), b"a", b"b"]
@@ -256,7 +256,7 @@ async def test_a_node_of_another_cluster_or_secret_is_no_peer(
     change: dict[str, Any], reason: str
 ) -> None:
     """Both sides refuse, and neither delivers anything."""
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     one, ears_one = network("n1", ports, **change)
     two, ears_two = network("n2", ports)
     await two.start()
@@ -323,7 +323,7 @@ async def test_a_proof_is_good_for_one_connection_only(two: tuple[PeerNetwork, E
     first = await Stranger.connect(network)
     first.write(mine)
     theirs = (await first.read())[: -frames.PROOF_BYTES]
-    recorded = frames.compute_proof(b"secret", b"dialer", mine, theirs)
+    recorded = frames.compute_handshake_hmac(b"secret", b"dialer", mine, theirs)
     first.write(recorded)
     first.writer.write(verdict(b"secret", mine, theirs))
     await ears.until(lambda: len(ears.events) == 1)
@@ -410,7 +410,7 @@ async def test_a_peer_that_does_not_read_is_cut_off(
     await peer.shake_hands()
     await ears.until(lambda: len(ears.events) == 1)
     for _ in range(100):
-        network.send_payloads("n1", [bytes(2**20)])
+        network.send_application_messages("n1", [bytes(2**20)])
     await ears.until(lambda: ("disconnected", "n1") in ears.events)
     assert ("full", "n1") in ears.events
     assert network.stats.rejected == {"send buffer overflow": 1}

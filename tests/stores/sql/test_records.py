@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, event, func, select, text, update
 from sqlalchemy.exc import OperationalError
 
 import holdfast
-from holdfast.stores.base import DoneResult, Granted, Refusal, StoreAcquire
+from holdfast.stores.base import DoneResult, Granted, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -43,8 +43,8 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def engine(url: str) -> Iterator[Engine]:
     made = create_engine(url)
     with made.begin() as connection:
-        schema.create(connection)
-        migration.add_records(connection)
+        schema.create_tables_and_token_counter(connection)
+        migration.create_records_table(connection)
         session_calls.open_session(connection, SESSION, 3_600_000, None)
     yield made
     made.dispose()
@@ -52,7 +52,9 @@ def engine(url: str) -> Iterator[Engine]:
 
 def attempt(connection: Connection, number: int) -> int:
     key = f"k{number}"
-    ask = StoreAcquire(SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False))
+    ask = StoreAcquireRequest(
+        SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False)
+    )
     granted = transactions.acquire(connection, ask, True)
     assert isinstance(granted, Granted)
     return granted.token
@@ -123,20 +125,20 @@ def test_sweeping_is_bounded_and_spares_doubt(
     expired = select(func.count()).where(schema.records.c.expires_ms == 1)
     with engine.begin() as connection:
         attempt(connection, 1)
-        endings.release(connection, SESSION, attempt(connection, 2), "failed")
+        endings.release_hold(connection, SESSION, attempt(connection, 2), "failed")
         old = [f"old{number}" for number in range(endings.SWEPT_PER_RECORD + 7)]
-        records.write(connection, old, token=1, result=b"", expires_ms=1)
-        assert not records.read(connection, old)
-        endings.complete(
+        records.replace_records(connection, old, token=1, result=b"", expires_ms=1)
+        assert not records.read_attempts_and_done_records(connection, old)
+        endings.complete_hold(
             connection, SESSION, attempt(connection, 3), DoneResult("r", 600_000), None
         )
         assert connection.execute(expired).scalar() == 7
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         for left in (2, 0):
             connection.execute(update(schema.store).values(swept_ms=0))
-            sweeping.sweep(connection)
+            sweeping.delete_expired_rows_if_due(connection)
             assert connection.execute(expired).scalar() == left
-        closed = records.list_closures(connection, "", None, None, 10)
+        closed = records.list_closed_keys(connection, "", None, None, 10)
         assert [(each.key, each.by, each.ended) for each in closed] == [
             ("k1", "in_doubt", "expired"),
             ("k2", "in_doubt", "released"),
@@ -166,12 +168,12 @@ async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine)
 
     def complete() -> None:
         with engine.begin() as own:
-            endings.complete(own, SESSION, token, DoneResult("late", 60_000), None)
+            endings.complete_hold(own, SESSION, token, DoneResult("late", 60_000), None)
 
     with engine.begin() as connection:
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         session_calls.open_session(connection, "the-other-session", 60_000, None)
-        ask = StoreAcquire("the-other-session", 1, ("k1",), 0, -1, None, None)
+        ask = StoreAcquireRequest("the-other-session", 1, ("k1",), 0, -1, None, None)
         assert isinstance(transactions.acquire(connection, ask, True), Refusal)
         late = asyncio.create_task(asyncio.to_thread(complete))
         await until(engine, text("SELECT count(*) FROM pg_locks WHERE NOT granted"))

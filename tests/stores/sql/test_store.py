@@ -12,7 +12,7 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.stores import waiting as waits
-from holdfast.stores.base import Granted, Refusal, StoreAcquire
+from holdfast.stores.base import Granted, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -47,14 +47,14 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def postgres(postgres_url: str) -> Iterator[Engine]:
     engine = create_engine(postgres_url, isolation_level="READ COMMITTED")
     with engine.begin() as connection:
-        schema.create(connection)
-        migration.add_records(connection)
+        schema.create_tables_and_token_counter(connection)
+        migration.create_records_table(connection)
     yield engine
     engine.dispose()
 
 
-def ask(session: str, request_id: int = 1, key: str = "k", wait_ms: int = 0) -> StoreAcquire:
-    return StoreAcquire(session, request_id, (key,), wait_ms, -1, None, None)
+def ask(session: str, request_id: int = 1, key: str = "k", wait_ms: int = 0) -> StoreAcquireRequest:
+    return StoreAcquireRequest(session, request_id, (key,), wait_ms, -1, None, None)
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -94,7 +94,7 @@ def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) 
     autocommit = postgres.execution_options(isolation_level="AUTOCOMMIT")
     with postgres.connect() as renewing, autocommit.connect() as watching:
         with renewing.begin():
-            session_calls.renew(renewing, HOLDER)
+            session_calls.renew_session(renewing, HOLDER)
             until(lambda: looking.read_clock_ms(watching) > ends)
             taking = threading.Thread(target=take)
             taking.start()
@@ -121,7 +121,7 @@ def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: E
         assert isinstance(granted, Granted)
         assert granted.previous == (holdfast.Previous(first.token, "expired"),)
     with postgres.begin() as connection, pytest.raises(Refusal, match="has expired"):
-        session_calls.renew(connection, HOLDER)
+        session_calls.renew_session(connection, HOLDER)
 
 
 async def test_many_may_be_the_first_to_use_the_database(url: str) -> None:
@@ -225,22 +225,22 @@ def test_nothing_grows_with_the_number_of_locks(
         monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.create(connection)
-        migration.add_records(connection)
+        schema.create_tables_and_token_counter(connection)
+        migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         session_calls.open_session(connection, OTHER, 3_600_000, None)
         assert isinstance(transactions.acquire(connection, ask(HOLDER, 1, "held"), True), Granted)
         for number in range(1, 21):
             granted = transactions.acquire(connection, ask(OTHER, number, f"k{number}"), True)
             assert isinstance(granted, Granted)
-            endings.release(connection, OTHER, granted.token)
+            endings.release_hold(connection, OTHER, granted.token)
         long_ago = schema.now_ms() - 2 * 3_600_000
         connection.execute(
             update(schema.sessions)
             .where(schema.sessions.c.id == OTHER)
             .values(deadline_ms=long_ago)
         )
-        sweeping.sweep(connection)
+        sweeping.delete_expired_rows_if_due(connection)
         left = connection.execute(
             select(schema.locks.c.key).order_by(schema.locks.c.token)
         ).scalars()
@@ -254,14 +254,14 @@ def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
     """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.create(connection)
-        migration.add_records(connection)
+        schema.create_tables_and_token_counter(connection)
+        migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):
-            one = StoreAcquire(HOLDER, number, ("k",), 0, number - 1, None, None)
+            one = StoreAcquireRequest(HOLDER, number, ("k",), 0, number - 1, None, None)
             granted = transactions.acquire(connection, one, True)
             assert isinstance(granted, Granted)
-            endings.release(connection, HOLDER, granted.token)
+            endings.release_hold(connection, HOLDER, granted.token)
         kept = connection.execute(select(func.count()).select_from(schema.requests)).scalar()
         assert kept is not None
         assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_BATCH_SIZE + 1

@@ -125,7 +125,10 @@ class Pair:
         assert machine.has_deadlines == bool(model.sessions or timed)
         for key in KEYS:
             assert machine.lock(key) == lock(model, key)
-        closed = [model.closed_view(each) for each in sorted(model.closures, key=lambda c: c.key)]
+        closed = [
+            model.build_closed_key_view(each)
+            for each in sorted(model.closures, key=lambda c: c.key)
+        ]
         assert machine.closures("", None, None, 10) == (closed, None)
         assert machine.event_log.last_revision == len(model.event_log)
         fresh = machine.event_log.read(self.read_up_to, len(model.event_log))

@@ -24,7 +24,7 @@ from holdfast.cli.output import (
     print_notice,
 )
 from holdfast.stores import capabilities as data
-from holdfast.stores.address import capabilities_of, parse_store
+from holdfast.stores.address import capabilities_of, parse_store_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,7 +53,7 @@ def capabilities(url: str | None, require: tuple[str, ...], as_json: bool) -> No
     try:
         stores = data.ALL if url is None else (_detect_capabilities(url),)
         for each in stores:
-            data.check(each, require)
+            data.check_requirements(each, require)
     except holdfast.Unsuitable as error:
         fail(str(error), exit_codes.FAILED)
     except (ValueError, ModuleNotFoundError) as error:
@@ -86,7 +86,7 @@ def _print_tables(stores: Sequence[data.Capabilities]) -> None:
 
 
 def _build_table(stores: Sequence[data.Capabilities]) -> Table:
-    head, *rows = data.as_rows(stores)
+    head, *rows = data.build_comparison_rows(stores)
     table = create_table(*map(str.upper, head))
     for row in rows:
         table.add_row(*row)
@@ -95,7 +95,7 @@ def _build_table(stores: Sequence[data.Capabilities]) -> Table:
 
 def _detect_capabilities(url: str) -> data.Capabilities:
     """Return the guarantees of the store at `url`, probing a Redis address for a Holdfast cluster."""
-    address = parse_store(url)
+    address = parse_store_address(url)
     if address is None or address.capabilities is not data.REDIS:
         return capabilities_of(url)
     from holdfast.stores.redis.port_detection import detect_holdfast_version

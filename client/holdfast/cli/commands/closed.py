@@ -7,11 +7,11 @@ from typing import Literal
 
 import click
 
-from holdfast.cli.connection import call_client, endpoints_option
-from holdfast.cli.formatting import describe_end
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
+from holdfast.cli.formatting import describe_ending
 from holdfast.cli.options import json_option, pagination_options
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
-from holdfast.reading.escaping import escaped
+from holdfast.reading.escaping import escape_unprintable
 
 
 @click.command(short_help="List keys that are done, in doubt or delayed.")
@@ -37,7 +37,7 @@ def closed(
     A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
     marks it done.
     """
-    page = call_client(
+    page = call_client_or_exit(
         endpoints, lambda client: client.closures(prefix, by=by, limit=limit, after=after)
     )
     if as_json:
@@ -46,8 +46,15 @@ def closed(
     table = create_table("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", right_aligned={"LEFT"})
     for each in page.closed:
         left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
-        result = "-" if each.result is None else escaped(each.result)
-        table.add_row(escaped(each.key), each.by, str(each.token), describe_end(each), left, result)
+        result = "-" if each.result is None else escape_unprintable(each.result)
+        table.add_row(
+            escape_unprintable(each.key),
+            each.by,
+            str(each.token),
+            describe_ending(each),
+            left,
+            result,
+        )
     create_console().print(table)
     if page.next is not None:
         print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")

@@ -16,7 +16,7 @@ from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import connect_cluster, endpoints_option
 from holdfast.cli.diagnosis import Finding, Severity
-from holdfast.cli.errors import run_async
+from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 from holdfast.runtime.clock import BootClock
@@ -58,9 +58,9 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       1   a critical problem was found
       69  no node responded
     """
-    findings = run_async(_poll_and_diagnose(endpoints, seconds))
+    findings = run_coroutine_or_exit(_poll_and_diagnose(endpoints, seconds))
     if data_dir is not None:
-        findings.append(measure_disk(data_dir))
+        findings.append(measure_fsync_latency(data_dir))
     if as_json:
         print_json({"findings": [diagnosis.finding_to_json(each) for each in findings]})
     else:
@@ -88,7 +88,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
     return diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
 
 
-def measure_disk(directory: Path) -> Finding:
+def measure_fsync_latency(directory: Path) -> Finding:
     """Measure the fsync latency in `directory` with small writes to a temporary file."""
     clock = BootClock()
     times = []

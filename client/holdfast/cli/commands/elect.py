@@ -49,7 +49,7 @@ def elect(
     Signals and exit codes work as in `holdfast lock`: 75 means that leadership was lost and COMMAND was stopped. Run
     this command in a loop to campaign again.
     """
-    request = lock_runner.LockRequest(
+    request = lock_runner.LockCommandArguments(
         endpoints=endpoints,
         key=name,
         command=lock_runner.parse_child_command(command),

@@ -6,7 +6,7 @@ import click
 
 import holdfast
 from holdfast.cli import formatting
-from holdfast.cli.connection import call_client, endpoints_option
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
@@ -17,7 +17,7 @@ from holdfast.cli.output import print_json, print_line
 @json_option
 def explain(key: str, endpoints: str, as_json: bool) -> None:
     """Show the holders of KEY, what blocks each waiter, and past wait and hold times."""
-    explanation = call_client(endpoints, lambda client: client.explain(key))
+    explanation = call_client_or_exit(endpoints, lambda client: client.explain(key))
     if as_json:
         print_json(explanation.raw)
         return

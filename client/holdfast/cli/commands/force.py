@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from holdfast.cli.connection import call_client, endpoints_option
-from holdfast.cli.ledger_extra import raise_ledger_floor, require_ledger
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
+from holdfast.cli.ledger_extra import raise_ledger_minimum_fence, require_ledger_extra
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
 
@@ -49,13 +49,13 @@ def force(
       69  no node responded
     """
     if ledger is not None:
-        require_ledger()
-    ended = call_client(
+        require_ledger_extra()
+    ended = call_client_or_exit(
         endpoints,
         lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
     )
     print_notice(f"lock released; if a later step fails, retry with --token {ended.tokens[-1]}")
-    floor_raised = None if ledger is None else raise_ledger_floor(ledger, key, ended.floor)
+    floor_raised = None if ledger is None else raise_ledger_minimum_fence(ledger, key, ended.floor)
     if as_json:
         print_json(
             {

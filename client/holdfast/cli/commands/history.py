@@ -12,8 +12,8 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
-from holdfast.cli.formatting import format_late_write, format_record
+from holdfast.cli.errors import run_coroutine_or_exit
+from holdfast.cli.formatting import format_history_event, format_late_write
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
 from holdfast.reading.small_files import open_text_file
@@ -102,7 +102,7 @@ def show_key_history(
     Events are in log order, with timestamps from the leader's clock. Stale writes that a ledger rejected and reported
     are listed last. --json prints one event per line and omits those writes.
     """
-    run_async(_print_history(endpoints, key, since, until, as_json))
+    run_coroutine_or_exit(_print_history(endpoints, key, since, until, as_json))
 
 
 async def _print_history(
@@ -112,7 +112,7 @@ async def _print_history(
     async with connect(endpoints) as client:
         async for record in client.history(key, since=since, until=until):
             count += 1
-            print_json(record.raw) if as_json else print_line(format_record(record))
+            print_json(record.raw) if as_json else print_line(format_history_event(record))
         if count > 0 and as_json:
             return
         page = await client.history_page(key, since=since, until=until, limit=1)
@@ -142,7 +142,7 @@ def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
     """
     partial = file.with_name(file.name + ".partial")
     try:
-        run_async(_download_history(endpoints, partial, after))
+        run_coroutine_or_exit(_download_history(endpoints, partial, after))
         found = _verify_or_exit(partial)
         partial.replace(file)
     except OSError as error:

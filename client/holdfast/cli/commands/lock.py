@@ -145,7 +145,7 @@ def lock(
     if require_clean:
         options["require_clean"] = True
     arguments = lock_runner.parse_child_command(command)
-    request = lock_runner.LockRequest(
+    request = lock_runner.LockCommandArguments(
         endpoints=endpoints,
         key=key,
         command=arguments,

@@ -6,10 +6,10 @@ import shlex
 
 import click
 
-from holdfast.cli.connection import call_client, endpoints_option
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.options import json_option, pagination_options
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
-from holdfast.reading.escaping import escaped
+from holdfast.reading.escaping import escape_unprintable
 
 
 @click.command(short_help="List the locks that have holders or waiters.")
@@ -19,7 +19,7 @@ from holdfast.reading.escaping import escaped
 @json_option
 def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:
     """List the locks whose keys start with PREFIX (default: all), sorted by key."""
-    page = call_client(
+    page = call_client_or_exit(
         endpoints, lambda client: client.list_locks(prefix, limit=limit, after=after)
     )
     if as_json:
@@ -31,9 +31,9 @@ def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool
     for lock in page.locks:
         holder = lock.holders[0] if lock.holders else None
         table.add_row(
-            escaped(lock.key),
+            escape_unprintable(lock.key),
             str(holder.token) if holder else "-",
-            escaped(holder.owner or "-") if holder else "-",
+            escape_unprintable(holder.owner or "-") if holder else "-",
             f"{holder.remaining:.1f} s" if holder else "-",
             str(lock.queue_length),
         )

@@ -8,7 +8,7 @@ import msgspec
 from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import call_client, endpoints_option
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice
 
@@ -71,7 +71,7 @@ def resolve(
     if retain is not None and result is None:
         raise click.UsageError("--retain needs --result; omit both to reopen the key")
 
-    resolved = call_client(
+    resolved = call_client_or_exit(
         endpoints,
         lambda client: client.resolve(
             key, token=token, reason=reason, operator=operator, result=result, retain=retain

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from holdfast.cli.connection import call_client, endpoints_option
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_lock
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
@@ -16,7 +16,7 @@ from holdfast.cli.output import print_json, print_line
 @json_option
 def show(key: str, endpoints: str, as_json: bool) -> None:
     """Show the holders, wait queue and last checkpoint of KEY, or the reason it is closed."""
-    lock = call_client(endpoints, lambda client: client.read_lock(key))
+    lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
     if as_json:
         print_json(lock.raw)
         return

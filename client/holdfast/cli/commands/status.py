@@ -9,8 +9,8 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client, endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
+from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
 
@@ -38,10 +38,12 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     if watch:
         from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
 
-        if not run_async(watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)):
+        if not run_coroutine_or_exit(
+            watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
+        ):
             raise click.exceptions.Exit(exit_codes.UNREACHABLE)
         return
-    views = call_client(endpoints, lambda client: client.statuses())
+    views = call_client_or_exit(endpoints, lambda client: client.statuses())
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
         responses.values(),

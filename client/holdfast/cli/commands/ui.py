@@ -14,7 +14,7 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.admin_api import describe_request_error, open_http_session, parse_node_urls
 from holdfast.cli.connection import endpoints_option
-from holdfast.cli.errors import run_async
+from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.output import fail, print_line
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def ui(key: str | None, only_print: bool, endpoints: str) -> None:
       69  no node responded
     """
     addresses = parse_node_urls(endpoints)
-    found, errors = run_async(_probe_consoles(addresses))
+    found, errors = run_coroutine_or_exit(_probe_consoles(addresses))
     if not found:
         fail(f"no node responded: {errors[0]}", exit_codes.UNREACHABLE)
     statuses = [status for _, status in found]

@@ -14,8 +14,8 @@ import click
 
 import holdfast
 from holdfast.cli.connection import connect, endpoints_option
-from holdfast.cli.errors import run_async
-from holdfast.cli.formatting import format_record
+from holdfast.cli.errors import run_coroutine_or_exit
+from holdfast.cli.formatting import format_history_event
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line, print_notice
 
@@ -44,7 +44,7 @@ def watch(prefix: str, after: int | None, restart: bool, endpoints: str, as_json
       69   no node responded
       130  interrupted by Ctrl-C
     """
-    run_async(_watch_until_pipe_closes(endpoints, prefix, after, restart, as_json))
+    run_coroutine_or_exit(_watch_until_pipe_closes(endpoints, prefix, after, restart, as_json))
 
 
 async def _watch_until_pipe_closes(
@@ -111,4 +111,4 @@ async def _print_events(
             elif as_json:
                 print_json(event.raw)
             else:
-                print_line(format_record(event))
+                print_line(format_history_event(event))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast.results.records import Record
     from holdfast.stores.memory.node import ExpiryTimer, MemoryNode
     from holdfast.table import Machine
-    from holdfast.table.event_log import Record as LogRecord
+    from holdfast.table.event_log import EventRecord as LogRecord
 
 RECORDS_PER_STEP_MAX: Final = 256
 """The maximum number of events read while the table is locked; about two milliseconds of work."""

@@ -132,7 +132,7 @@ class MemoryNode:
         try:
             await waiting.future
         except asyncio.CancelledError:
-            self._abandon(waiting)
+            self._undo_cancelled_acquire(waiting)
             raise
         if waiting.outcome is None:
             raise AssertionError("a waiter was woken without an outcome")
@@ -157,7 +157,7 @@ class MemoryNode:
             state = self._machine.state
             ending = state.sessions[session]
             ending.deadline_ms = state.cluster_time_ms
-            state.deadlines.add_session(ending)
+            state.deadlines.schedule_session_expiry(ending)
             self._apply(0)
 
     # -- listeners
@@ -270,7 +270,7 @@ class MemoryNode:
         machine = self._machine
         return machine.next_deadline_ms if machine.has_deadlines else None
 
-    def _abandon(self, waiting: QueuedAcquire) -> None:
+    def _undo_cancelled_acquire(self, waiting: QueuedAcquire) -> None:
         """Withdraw a cancelled caller's acquire, or release its unseen grant if it has no request id."""
         with self._mutex:
             if self._waiting.pop(waiting.sequence, None) is not None:

@@ -19,7 +19,7 @@ from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.counter_file import CounterFile
 from holdfast.stores.memory.node import MemoryNode, TokenRange
 from holdfast.stores.memory.transport import MemoryTransport
-from holdfast.stores.store_address import memory_file
+from holdfast.stores.store_address import parse_memory_store_path
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
@@ -47,7 +47,7 @@ def open_memory(address: StoreAddress, clock: Clock) -> MemoryTransport:
 
 def get_memory_node(url: str) -> MemoryNode:
     """Return the lock table at a `memory://` URL, creating it on first use; raise `ValueError` if its file is unusable."""
-    path = memory_file(url)
+    path = parse_memory_store_path(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
     with _tables_mutex:
         found = _tables.get(name)

@@ -20,13 +20,13 @@ from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
-    Call,
+    WriteCallDefinition,
     check_field_types,
     problem_for_outcome,
 )
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.history_views import HistoryPage, explanation_view, record_view
+from holdfast.protocol.history_views import HistoryPage, build_event_view, explanation_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.watching import events_dropped_problem, validate_start_revision
@@ -79,16 +79,18 @@ class MemoryTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> MemoryFeed:
         """Open a feed of the table's events under `prefix`."""
-        begin = self._read_or_refuse(
+        begin = self._query_table_or_raise(
             endpoint, lambda machine: validate_start_revision(machine.event_log, after)
         )
         return MemoryFeed(self._node, self._expiry_timer, prefix, begin)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> MemoryStream:
         """Start exporting the table's event log after a revision."""
-        return MemoryStream(self._read_or_refuse(endpoint, partial(_export, after=after)))
+        return MemoryStream(
+            self._query_table_or_raise(endpoint, partial(_export_event_log, after=after))
+        )
 
-    def _read_or_refuse(self, endpoint: str, query: Callable[[Machine], T]) -> T:
+    def _query_table_or_raise(self, endpoint: str, query: Callable[[Machine], T]) -> T:
         self._check_open()
         try:
             return self._node.read(query)
@@ -108,7 +110,9 @@ class MemoryTransport:
 
     # -- request execution
 
-    async def _execute_write(self, call: Call, request: Request, seconds: float) -> msgspec.Struct:
+    async def _execute_write(
+        self, call: WriteCallDefinition, request: Request, seconds: float
+    ) -> msgspec.Struct:
         """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
         outcome = node.submit(call.operation(request, _new_session_id, node.limits))
@@ -127,11 +131,11 @@ class MemoryTransport:
         return self._node.read(partial(_query_table, request))
 
     async def _read_history(self, body: bodies.HistoryBody) -> HistoryPage:
-        read = operations.read_history(body, wire.LIST_LIMIT_MAX)
+        read = operations.parse_history_request(body, wire.LIST_LIMIT_MAX)
         search = HistorySearch(read)
         while not self._node.read(lambda machine: search.step(machine.event_log)):  # noqa: ASYNC110
             await asyncio.sleep(0)  # let other tasks run between search steps
-        records = [record_view(each) for each in search.found]
+        records = [build_event_view(each) for each in search.found]
         first, last = self._node.read(
             lambda machine: (machine.event_log.first_revision, machine.event_log.last_revision)
         )
@@ -139,34 +143,36 @@ class MemoryTransport:
 
 
 def _lock_view(lock: LockView) -> views.LockState:
-    return views.lock_state(lock, session_ref, WAITERS_SHOWN_MAX)
+    return views.build_lock_state_view(lock, session_ref, WAITERS_SHOWN_MAX)
 
 
 def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[str, Any]:
     match request:
-        case bodies.ReadBody():
-            read = operations.read(request, wire.LIST_LIMIT_MAX)
-            if isinstance(read, operations.ReadOne):
+        case bodies.ReadLocksBody():
+            read = operations.parse_read_locks_request(request, wire.LIST_LIMIT_MAX)
+            if isinstance(read, operations.SingleLockQuery):
                 return _lock_view(machine.lock(read.key))
             locks, following = machine.locks(read.prefix, read.after, read.limit)
             return views.LockPage([_lock_view(each) for each in locks], following)
-        case bodies.ClosedReadBody():
-            page = operations.read_closed(request, wire.LIST_LIMIT_MAX)
+        case bodies.ListClosedKeysBody():
+            page = operations.parse_closed_keys_request(request, wire.LIST_LIMIT_MAX)
             closed, following = machine.closures(page.prefix, page.by, page.after, page.limit)
-            return views.ClosedPage([views.closure_view(each) for each in closed], following)
+            return views.ClosedPage(
+                [views.build_closed_key_view(each) for each in closed], following
+            )
         case bodies.ExplainBody():
-            explanation = machine.explain(operations.explain(request))
+            explanation = machine.explain(operations.parse_explain_request(request))
             return explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")
 
 
-def _export(machine: Machine, after: int) -> Iterator[bytes]:
+def _export_event_log(machine: Machine, after: int) -> Iterator[bytes]:
     event_log = machine.event_log
     if 0 < after < event_log.first_revision - 1:
         raise events_dropped_problem(event_log.first_revision)
-    return export(event_log, NODE_NAME, after)
+    return export_event_log(event_log, NODE_NAME, after)
 
 
 def _new_session_id() -> str:

@@ -115,7 +115,7 @@ async def get_connection(pool: ConnectionPool) -> Any:
     except BaseException as error:
         await connection.disconnect(nowait=True)
         await pool.release(connection)
-        if isinstance(error, exceptions.RedisError) and (code := _code_of(error)):
+        if isinstance(error, exceptions.RedisError) and (code := _redis_error_code(error)):
             raise CommandRejected(code, str(error)) from error
         raise
     return connection
@@ -134,7 +134,7 @@ def classify_script_error(error: exceptions.RedisError) -> CommandRejected | Non
     """Return a definite rejection for a script's error, or None if the script may already have written."""
     if "user_script" in str(error) or "script:" in str(error):
         return None
-    code = _code_of(error)
+    code = _redis_error_code(error)
     return None if code is None else CommandRejected(code, str(error))
 
 
@@ -150,7 +150,7 @@ def parse_first_write_error(message: str) -> CommandRejected:
     return CommandRejected(found[1], message[found.start() :].strip())
 
 
-def _code_of(error: exceptions.RedisError) -> str | None:
+def _redis_error_code(error: exceptions.RedisError) -> str | None:
     for kind in type(error).__mro__:
         if kind in _CODES_BY_TYPE:
             return _CODES_BY_TYPE[kind]

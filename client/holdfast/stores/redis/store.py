@@ -24,7 +24,14 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.results.locks import Previous
 from holdfast.stores import base
-from holdfast.stores.base import Granted, HolderView, LockView, Refusal, StoreAcquire, WaiterView
+from holdfast.stores.base import (
+    Granted,
+    HolderView,
+    LockView,
+    Refusal,
+    StoreAcquireRequest,
+    WaiterView,
+)
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
@@ -43,7 +50,7 @@ from holdfast.stores.redis.connections import (
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.port_detection import is_holdfast_redis_port
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
-from holdfast.stores.waiting import Queued, WaiterWakeups, wait_for_grant
+from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -148,12 +155,12 @@ class RedisStore:
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
             found = await self._call("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
             missing += map(int, found["missing"])
-        if lost := self._granted.still_held(session, missing):
+        if lost := self._granted.filter_unreleased_tokens(session, missing):
             self._granted.ended(session)
             log.warning(
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
-            raise base.session_gone("expired")
+            raise base.session_gone_refusal("expired")
         return int(found["left"])
 
     async def close(self, session: str) -> list[int]:
@@ -161,12 +168,12 @@ class RedisStore:
         self._granted.ended(session)
         return [int(each) for each in (await self._call("close", session))["released"]]
 
-    async def acquire(self, request: StoreAcquire) -> Granted:
+    async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
         is_queued = (request.session, request.request_id) in self._wakes.by_request
         number, ends_at = 0, 0.0
 
-        async def poll(first: bool) -> Granted | Queued:
+        async def poll(first: bool) -> Granted | QueuedAcquireState:
             nonlocal number, ends_at
             try:
                 found = await self._call(
@@ -185,18 +192,18 @@ class RedisStore:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
                     raise
                 if first and is_queued:  # an earlier call is still queued, so allow a retry
-                    raise base.overloaded(str(error)) from error
+                    raise base.overloaded_refusal(str(error)) from error
                 if first:
                     raise
                 # The request is still queued, and only this client can receive its grant.
                 left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
                 if left_ms <= 0:
-                    raise base.wait_timed_out() from error
-                return Queued(number, left_ms, WAITER_RETRY_MS)
+                    raise base.wait_timeout_refusal() from error
+                return QueuedAcquireState(number, left_ms, WAITER_RETRY_MS)
             if found.get("waiting"):
                 number, left_ms = found["number"], int(found["wait_left"])
                 ends_at = self._clock.now() + left_ms / MS_PER_SECOND
-                return Queued(number, left_ms, found.get("blocked"))
+                return QueuedAcquireState(number, left_ms, found.get("blocked"))
             previous = tuple(
                 None
                 if each is None
@@ -264,7 +271,7 @@ class RedisStore:
             if error.code == "READONLY" and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
                 return await self._call(script, *arguments, is_repeat=True)
-            raise self._refusal_of(error) from error
+            raise self._refusal_from_rejection(error) from error
         if isinstance(found, dict) and "code" in found:
             raise _parse_refusal(found)
         return found
@@ -310,7 +317,7 @@ class RedisStore:
                 raise known from error
             raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
 
-    def _refusal_of(self, error: CommandRejected) -> Refusal:
+    def _refusal_from_rejection(self, error: CommandRejected) -> Refusal:
         """Convert a Redis rejection to a refusal that the client does not retry."""
         if error.code in AUTH_ERROR_CODES or error.code == PERMISSION_ERROR_CODE:
             code = Code.FORBIDDEN if error.code == PERMISSION_ERROR_CODE else Code.UNAUTHENTICATED
@@ -322,15 +329,17 @@ class RedisStore:
 
     async def _ensure_subscribed(self) -> bool:
         if self._listening is None:
-            self._listening = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
+            self._listening = asyncio.create_task(
+                self._listen_with_reconnect(), name="holdfast: listen"
+            )
         await self._subscribe_attempted.wait()
         return self._is_listening
 
-    async def _keep_listening(self) -> None:
+    async def _listen_with_reconnect(self) -> None:
         while True:
             broken: Exception | None = None
             try:
-                await self._listen()
+                await self._receive_pubsub_wakeups()
             except (RedisError, OSError, TimeoutError) as error:
                 broken = error
             if self._is_closed:
@@ -341,7 +350,7 @@ class RedisStore:
             self._wakes.wake_all()
             await self._clock.sleep_until(self._clock.now() + RESUBSCRIBE_SECONDS)
 
-    async def _listen(self) -> None:
+    async def _receive_pubsub_wakeups(self) -> None:
         client = Redis(connection_pool=self._pool)
         async with client.pubsub() as channel:
             await channel.subscribe(CHANNEL)

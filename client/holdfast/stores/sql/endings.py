@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.results.locks import Previous
 from holdfast.stores.base import Refusal, not_held
 from holdfast.stores.sql import key_rows, outcomes, reads, records
-from holdfast.stores.sql.migration import has_records, require_records
-from holdfast.stores.sql.notify import wake, wake_all
+from holdfast.stores.sql.migration import can_use_records_table, require_records_table
+from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.session_calls import check_alive, read_session
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
 from holdfast.wire import Code
@@ -33,69 +33,71 @@ SWEPT_PER_RECORD: Final = 8
 """Expired done records that are deleted for each new one: more than one, so that a backlog shrinks under any load."""
 
 
-def release(connection: Connection, session: str, token: int, outcome: str | None = None) -> None:
+def release_hold(
+    connection: Connection, session: str, token: int, outcome: str | None = None
+) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        end = RELEASE_ONE_HOLD[has_records(connection)]
+        end = RELEASE_ONE_HOLD[can_use_records_table(connection)]
         freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
         if freed:
-            wake(connection, [each.key for each in freed])
+            notify_first_waiters(connection, [each.key for each in freed])
             return
     elif end_hold(connection, session, token, outcome):
         return
     check_alive(read_session(connection, session))
-    ended = outcomes.how_ended(connection, session, token)
+    ended = outcomes.read_hold_end_reason(connection, session, token)
     if ended != "released":
         raise not_held(ended)
 
 
 def end_hold(connection: Connection, session: str, token: int, outcome: str) -> bool:
     """End a hold with an outcome, and return whether the session held it."""
-    keys = _lock_hold(connection, session, token)
+    keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
         return False
     check_alive(read_session(connection, session))
-    attempt = _attempt_of(connection, keys, token)
+    attempt = _find_attempt_by_token(connection, keys, token)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
     )
     if outcome == "unused":
-        found = outcomes.previous_at_grant(connection, session, token)
-        holds |= {key: each for key, each in found.items() if key_rows.is_unfinished(each)}
-    key_rows.set_last_holds(connection, holds)
+        found = outcomes.read_holds_replaced_by_grant(connection, session, token)
+        holds |= {key: each for key, each in found.items() if key_rows.has_failed_or_expired(each)}
+    key_rows.free_keys_and_store_last_holds(connection, holds)
     if attempt is not None:
         if outcome == "unused":
             records.undo_attempt(connection, attempt)
         elif outcome == "no_effect":
-            records.remove(connection, attempt.key)
-        wake_all(connection, [attempt.key])
-    wake(connection, keys)
+            records.delete_record(connection, attempt.key)
+        notify_all_waiters(connection, [attempt.key])
+    notify_first_waiters(connection, keys)
     return True
 
 
-def complete(
+def complete_hold(
     connection: Connection, session: str, token: int, done: DoneResult, named: Sequence[str] | None
 ) -> int:
     """End a hold, close its named keys as done, and return the milliseconds of retention left."""
-    require_records(connection)
-    keys = _lock_hold(connection, session, token)
+    require_records_table(connection)
+    keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
-        return _repeat_complete(connection, session, token, done)
+        return _replay_complete_response(connection, session, token, done)
     holder = read_session(connection, session)
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
         raise not_held("expired")
-    attempt = _attempt_of(connection, keys, token)
+    attempt = _find_attempt_by_token(connection, keys, token)
     allowed = keys if attempt is None else [attempt.key]
     closed = named or allowed
     for key in closed:
         if key not in allowed:
             detail = f"this hold cannot complete {key!r}; name one of {allowed}"
             raise Refusal(Code.CONFLICT, detail, field="keys")
-    key_rows.set_last_holds(
+    key_rows.free_keys_and_store_last_holds(
         connection,
         {key: Previous(token, "completed" if key in closed else "released") for key in keys},
     )
-    records.write(
+    records.replace_records(
         connection,
         closed,
         token=token,
@@ -105,38 +107,44 @@ def complete(
         expires_ms=holder.now + done.retain_ms,
     )
     outcomes.mark_completed(connection, session, token)
-    wake_all(connection, closed)
-    wake(connection, [key for key in keys if key not in closed])
+    notify_all_waiters(connection, closed)
+    notify_first_waiters(connection, [key for key in keys if key not in closed])
     records.delete_expired(connection, holder.now, SWEPT_PER_RECORD * len(closed))
     return done.retain_ms
 
 
-def resolve(connection: Connection, key: str, token: int, done: DoneResult | None) -> bool:
+def resolve_closed_key(
+    connection: Connection, key: str, token: int, done: DoneResult | None
+) -> bool:
     """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve.
 
     The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
     """
-    require_records(connection)
-    holders, free = key_rows.read_holds(connection, key_rows.lock(connection, [key]))
-    record = records.read(connection, [key]).get(key)
+    require_records_table(connection)
+    holders, free = key_rows.read_holds_and_expire_sessions(
+        connection, key_rows.create_and_lock_rows(connection, [key])
+    )
+    record = records.read_attempts_and_done_records(connection, [key]).get(key)
     if record is not None and done is not None and record.result == done.result.encode():
         return bool(record.token >= token)  # a repeat
     last = free.get(key)
-    if last is not None and not (last.token == token and key_rows.is_unfinished(last)):
+    if last is not None and not (last.token == token and key_rows.has_failed_or_expired(last)):
         last = None
-    is_unclean = last is not None and not last.resolved and (record is not None or not last.failed)
+    has_unresolved_unclean_end = (
+        last is not None and not last.resolved and (record is not None or not last.failed)
+    )
     if record is not None:
         applies = record.token == token and all(each.token != token for each in holders)
     else:
-        applies = is_unclean if done is None else last is not None
+        applies = has_unresolved_unclean_end if done is None else last is not None
     if not applies:
         return False
-    if last is not None and is_unclean:
-        key_rows.set_last_holds(connection, {key: replace(last, resolved=True)})
+    if last is not None and has_unresolved_unclean_end:
+        key_rows.free_keys_and_store_last_holds(connection, {key: replace(last, resolved=True)})
     if done is None:
-        records.remove(connection, key)
+        records.delete_record(connection, key)
     else:
-        records.write(
+        records.replace_records(
             connection,
             [key],
             token=connection.execute(
@@ -146,28 +154,32 @@ def resolve(connection: Connection, key: str, token: int, done: DoneResult | Non
             result=done.result.encode(),
             expires_ms=reads.read_clock_ms(connection) + done.retain_ms,
         )
-    wake_all(connection, [key])
+    notify_all_waiters(connection, [key])
     return True
 
 
-def _lock_hold(connection: Connection, session: str, token: int) -> list[str]:
+def _lock_rows_of_hold(connection: Connection, session: str, token: int) -> list[str]:
     return list(connection.execute(LOCK_HOLD, {"a_session": session, "a_token": token}).scalars())
 
 
-def _attempt_of(connection: Connection, keys: Sequence[str], token: int) -> Row[Any] | None:
-    found = records.read(connection, keys).values()
+def _find_attempt_by_token(
+    connection: Connection, keys: Sequence[str], token: int
+) -> Row[Any] | None:
+    found = records.read_attempts_and_done_records(connection, keys).values()
     return next((each for each in found if each.token == token), None)
 
 
-def _repeat_complete(connection: Connection, session: str, token: int, done: DoneResult) -> int:
-    """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
-    record = records.read_completed(connection, session, token)
+def _replay_complete_response(
+    connection: Connection, session: str, token: int, done: DoneResult
+) -> int:
+    """Return the original response to a retried `complete_hold`, even after its session ended; refuse any other caller."""
+    record = records.read_done_record_of_hold(connection, session, token)
     if record is not None:
         if record.result != done.result.encode():
             detail = "the work was already completed with a different result"
             raise Refusal(Code.CONFLICT, detail, field="result")
         return max(0, int(record.remaining_ms))
-    ended = outcomes.how_ended(connection, session, token)
+    ended = outcomes.read_hold_end_reason(connection, session, token)
     if ended == "completed":
         return 0
     holder = read_session(connection, session)

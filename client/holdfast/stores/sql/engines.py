@@ -57,7 +57,7 @@ _SQLITE_FULL: Final = 13
 """The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
 
-def postgres_arguments(url: URL, *, connect_seconds: int, silence_ms: int) -> dict[str, Any]:
+def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int) -> dict[str, Any]:
     """Return the default libpq parameters that the URL does not override. `silence_ms` is the TCP user timeout."""
     if url.get_driver_name() not in LIBPQ:
         return {}
@@ -108,7 +108,7 @@ def open_sqlite(
     calls `on_replaced` and opens the new file. If `on_replaced` is None, it refuses all further use, because data has been
     lost.
     """
-    file = _file_of(url)
+    file = _sqlite_path_from_url(url)
     if file is None:
         options["pool_size"] = 1  # an in-memory database is private to its connection
     engine = create_engine(
@@ -119,14 +119,14 @@ def open_sqlite(
         hide_parameters=True,
         **options,
     )
-    event.listen(engine, "connect", partial(_prepare_sqlite, lock_ms))
-    event.listen(engine, "begin", _begin_sqlite)
+    event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
+    event.listen(engine, "begin", _begin_sqlite_transaction)
     if file is not None:
-        _guard_database_file(engine, file, refuse, on_replaced)
+        _install_sqlite_file_checks(engine, file, refuse, on_replaced)
     return engine
 
 
-def _prepare_sqlite(lock_ms: int, connection: DBAPIConnection, _entry: object) -> None:
+def _set_sqlite_pragmas(lock_ms: int, connection: DBAPIConnection, _entry: object) -> None:
     connection.isolation_level = None
     cursor = connection.cursor()
     # First, because the next line can meet a busy file.
@@ -142,7 +142,7 @@ def _prepare_sqlite(lock_ms: int, connection: DBAPIConnection, _entry: object) -
     cursor.close()
 
 
-def _guard_database_file(
+def _install_sqlite_file_checks(
     engine: Engine,
     file: str,
     refuse: Callable[[str], Exception],
@@ -163,13 +163,13 @@ def _guard_database_file(
         cursor.fetchall()
         cursor.close()
         beside = os.path.realpath(file)
-        entry.info[_OPENED] = (files.identity_of(file, beside), beside)
+        entry.info[_OPENED] = (files.read_sqlite_file_inodes(file, beside), beside)
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _fairy: object) -> None:
         nonlocal lost
         identity, beside = entry.info[_OPENED]
-        if files.identity_of(file, beside) == identity:
+        if files.read_sqlite_file_inodes(file, beside) == identity:
             return
         if on_replaced is None:
             lost = f"{file}, or {file}-wal, was removed or replaced while it was in use"
@@ -178,7 +178,7 @@ def _guard_database_file(
         raise DisconnectionError(f"{file} was removed or replaced")
 
 
-def _file_of(url: URL) -> str | None:
+def _sqlite_path_from_url(url: URL) -> str | None:
     """Return the file path in a SQLite URL, decoding `file:` URIs, or None for an in-memory database."""
     name = url.database or ""
     if name in ("", ":memory:", "file::memory:") or url.query.get("mode") == "memory":
@@ -189,11 +189,11 @@ def _file_of(url: URL) -> str | None:
 
 def diagnose_open_failure(url: URL) -> str | None:
     """Return why the SQLite file of a URL cannot be opened, or None if no cause is apparent."""
-    file = _file_of(url) if url.get_backend_name() == "sqlite" else None
+    file = _sqlite_path_from_url(url) if url.get_backend_name() == "sqlite" else None
     return None if file is None else files.diagnose_open_failure(file)
 
 
-def _begin_sqlite(connection: Connection) -> None:
+def _begin_sqlite_transaction(connection: Connection) -> None:
     reads = connection.get_execution_options().get(READ_ONLY_OPTION, False)
     connection.exec_driver_sql("BEGIN" if reads else "BEGIN IMMEDIATE")
 
@@ -209,7 +209,7 @@ def get_sqlstate(error: DBAPIError) -> str:
     return str(getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None) or "")
 
 
-def is_refused_commit(error: DBAPIError) -> bool:
+def is_commit_rolled_back(error: DBAPIError) -> bool:
     """Return whether a failed COMMIT was certainly rolled back."""
     if error.connection_invalidated:
         return False

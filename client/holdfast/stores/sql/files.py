@@ -27,7 +27,7 @@ NETWORK_FILE_SYSTEMS: Final = re.compile(
 Identity = tuple[tuple[int, int] | None, ...]
 
 
-def identity_of(file: str, beside: str) -> Identity:
+def read_sqlite_file_inodes(file: str, beside: str) -> Identity:
     """Return (device, inode), or None if missing, for `file` and for the -wal and -shm files of its resolved path `beside`."""
     return _inode(file), _inode(beside + "-wal"), _inode(beside + "-shm")
 
@@ -48,7 +48,7 @@ def diagnose_unsafe_sharing(file: str, read_mounts: Callable[[], str] | None = N
             f"{path} has {names} names (hard links), so two processes could hold the same lock: remove the others (find "
             f"them with: find {path.parent} -samefile {path}), or make copies of them"
         )
-    mounts = _mounts(_read_mounts() if read_mounts is None else read_mounts())
+    mounts = _parse_filesystem_types(_read_mounts() if read_mounts is None else read_mounts())
     if str(path) in mounts:
         return (
             f"{path} is mounted by itself, so {path.name}-wal and {path.name}-shm are not shared and two processes "
@@ -84,7 +84,7 @@ def _read_mounts() -> str:
         return ""
 
 
-def _mounts(text: str) -> dict[str, str]:
+def _parse_filesystem_types(text: str) -> dict[str, str]:
     """Parse mountinfo into the file system type of each mount point. The last mount on a point wins."""
     found = {}
     for line in text.splitlines():

@@ -18,7 +18,7 @@ from holdfast.stores.sql.statements import (
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
-    lock_keys,
+    build_key_locking_upsert,
 )
 
 if TYPE_CHECKING:
@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
 
-def lock(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
+def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
     dialect = connection.dialect.name
     if len(keys) == 1:
         found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
     else:
         rows = [{"key": key, "token": 0, "ended": NEVER_HELD} for key in sorted(keys)]
-        found = connection.execute(lock_keys(dialect, rows))
+        found = connection.execute(build_key_locking_upsert(dialect, rows))
     return {each.key: each for each in found}
 
 
-def read_holds(
+def read_holds_and_expire_sessions(
     connection: Connection, rows: Mapping[str, Row[Any]]
 ) -> tuple[list[HolderView], dict[str, Previous | None]]:
     """Return the holders of the locked rows, and the last hold of each free key. End sessions that are past their deadline."""
@@ -59,7 +59,7 @@ def read_holds(
         session = found.get(row.session)
         ended = row.ended or ("expired" if session is None else session.ended)
         if ended is not None or session is None:
-            free[key] = last_hold(row.token, ended, row.session)
+            free[key] = decode_last_hold(row.token, ended, row.session)
         else:
             left = int(session.deadline_ms - session.now)
             holders[row.token] = HolderView(
@@ -68,7 +68,7 @@ def read_holds(
     return list(holders.values()), free
 
 
-def last_hold(token: int | None, ended: str | None, session: str | None) -> Previous | None:
+def decode_last_hold(token: int | None, ended: str | None, session: str | None) -> Previous | None:
     """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
     if not token or ended == NEVER_HELD:
         return None
@@ -81,17 +81,19 @@ def last_hold(token: int | None, ended: str | None, session: str | None) -> Prev
     )
 
 
-def set_last_holds(connection: Connection, holds: Mapping[str, Previous]) -> None:
+def free_keys_and_store_last_holds(connection: Connection, holds: Mapping[str, Previous]) -> None:
     """Free the locked rows of the keys, and store the last hold of each."""
-    connection.execute(SET_LAST_HOLD, [_columns(key, hold) for key, hold in holds.items()])
+    connection.execute(
+        SET_LAST_HOLD, [_last_hold_bind_parameters(key, hold) for key, hold in holds.items()]
+    )
 
 
-def is_unfinished(hold: Previous) -> bool:
+def has_failed_or_expired(hold: Previous) -> bool:
     """Return whether the hold failed or expired, so that its work may be half done."""
     return hold.failed or hold.ended == "expired"
 
 
-def _columns(key: str, hold: Previous) -> dict[str, object]:
+def _last_hold_bind_parameters(key: str, hold: Previous) -> dict[str, object]:
     is_completed = hold.ended == "completed"
     details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
     return {

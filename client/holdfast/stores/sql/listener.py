@@ -39,7 +39,7 @@ class Listener:
     async def ready(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
         if self._task is None:
-            self._task = asyncio.create_task(self._keep_listening(), name="holdfast: listen")
+            self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
         await self._connect_attempted.wait()
         return self._is_listening
 
@@ -49,7 +49,7 @@ class Listener:
             self._task.cancel()
             await asyncio.wait({self._task})
 
-    async def _keep_listening(self) -> None:
+    async def _listen_with_reconnect(self) -> None:
         while True:
             try:
                 if not await self._listen():
@@ -70,7 +70,7 @@ class Listener:
         """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
         connection = await psycopg.AsyncConnection.connect(**self._arguments, autocommit=True)
         async with connection:
-            if not await _is_direct(connection):
+            if not await _bypasses_pooler(connection):
                 return False
             await connection.execute(f"LISTEN {CHANNEL}")
             self._is_listening = True
@@ -82,7 +82,7 @@ class Listener:
         return True
 
 
-async def _is_direct(connection: psycopg.AsyncConnection[Any]) -> bool:
+async def _bypasses_pooler(connection: psycopg.AsyncConnection[Any]) -> bool:
     """Return whether a connection bypasses any pooler, which would report a made-up backend process id."""
     cursor = await connection.execute("SELECT pg_backend_pid()")
     return await cursor.fetchone() == (connection.info.backend_pid,)

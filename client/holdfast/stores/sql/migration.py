@@ -45,7 +45,7 @@ _IS_USABLE: Final = text(
 ).bindparams(records=records.name)
 
 
-def add_records(connection: Connection) -> None:
+def create_records_table(connection: Connection) -> None:
     """Create the `holdfast_records` table if it is missing and the role is allowed to.
 
     Call this after `schema.create` in the same transaction, whose lock keeps concurrent clients out.
@@ -67,7 +67,7 @@ def add_records(connection: Connection) -> None:
         log.info("cannot create %s, so only plain locks work: %s", records.name, error.orig)
 
 
-def has_records(connection: Connection) -> bool:
+def can_use_records_table(connection: Connection) -> bool:
     """Return whether the connection can use the `holdfast_records` table. Only a positive result is cached."""
     if connection.dialect.name == "sqlite":
         return True
@@ -76,9 +76,9 @@ def has_records(connection: Connection) -> bool:
     return bool(connection.info[_HAS_RECORDS])
 
 
-def require_records(connection: Connection) -> None:
+def require_records_table(connection: Connection) -> None:
     """Raise `Unsuitable` unless the connection can use the `holdfast_records` table."""
-    if not has_records(connection):
+    if not can_use_records_table(connection):
         raise Unsuitable(
             f"once, complete, resolve and closures need the table {records.name}, which this PostgreSQL role cannot "
             "create or use; nothing was recorded. Run `holdfast ls` once as a role that may create tables, or, if the "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import bindparam, func, select
 
 from holdfast.stores.sql.schema import now_ms, queue, sessions
-from holdfast.stores.sql.statements import is_alive
+from holdfast.stores.sql.statements import session_alive_condition
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,7 +23,7 @@ _WAITERS: Final = (
     .where(
         queue.c.key.in_(bindparam("some_keys", expanding=True)),
         queue.c.deadline_ms > now_ms(),
-        is_alive(),
+        session_alive_condition(),
     )
 )
 _HEADS: Final = _WAITERS.with_only_columns(func.min(queue.c.number).label("number")).group_by(
@@ -33,13 +33,13 @@ _NOTIFY_HEADS: Final = select(func.pg_notify(CHANNEL, func.concat(_HEADS.subquer
 _NOTIFY_ALL: Final = select(func.pg_notify(CHANNEL, func.concat(_WAITERS.subquery().c.number)))
 
 
-def wake(connection: Connection, keys: Iterable[str]) -> None:
+def notify_first_waiters(connection: Connection, keys: Iterable[str]) -> None:
     """Notify the first waiter of each key when this transaction commits. On SQLite waiters poll instead."""
     if connection.dialect.name == "postgresql" and (names := list(keys)):
         connection.execute(_NOTIFY_HEADS, {"some_keys": names})
 
 
-def wake_all(connection: Connection, keys: Iterable[str]) -> None:
+def notify_all_waiters(connection: Connection, keys: Iterable[str]) -> None:
     """Notify every waiter of the keys, because a changed record may refuse any of them."""
     if connection.dialect.name == "postgresql":
         connection.execute(_NOTIFY_ALL, {"some_keys": list(keys)})

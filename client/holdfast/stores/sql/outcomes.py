@@ -13,7 +13,7 @@ from sqlalchemy import and_, bindparam, delete, insert, select, update
 
 from holdfast.results.locks import Previous
 from holdfast.stores import base
-from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquire
+from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import check_alive
 from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
@@ -37,18 +37,20 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
 
 
-def read_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
+def read_live_session_and_request(
+    connection: Connection, session: str, request_id: int
+) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
     return check_alive(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
 
 
 def replay_outcome(
-    connection: Connection, request: StoreAcquire, known: Row[Any]
+    connection: Connection, request: StoreAcquireRequest, known: Row[Any]
 ) -> Granted | None:
     """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
     if known.fingerprint is not None and known.fingerprint != request.fingerprint:
-        raise base.request_conflict(base.REQUEST_ID_REUSED_MESSAGE)
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_REUSED_MESSAGE)
     if known.state == "refused":
         raise _decode_refusal(known.outcome)
     if known.state == "waiting":
@@ -56,7 +58,7 @@ def replay_outcome(
     if known.state == "done":
         raise base.not_held("completed")
     if known.state != "granted":  # acknowledged and deleted concurrently
-        raise base.request_conflict(base.REQUEST_ID_SETTLED_MESSAGE)
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
     lasting = select(locks.c.key).where(
         locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
     )
@@ -67,7 +69,7 @@ def replay_outcome(
         token=int(known.token),
         keys=request.keys,
         remaining_ms=int(known.deadline_ms - known.now),
-        previous=tuple(_decode_previous(*each) for each in outcome["previous"]),
+        previous=tuple(_decode_previous_hold(*each) for each in outcome["previous"]),
         previous_horizon=outcome["horizon"],
         recovering=outcome.get("recovering"),
     )
@@ -83,19 +85,21 @@ def encode_grant(granted: Granted) -> str:
     return json.dumps({"previous": previous, "horizon": horizon, "recovering": recovering})
 
 
-def _decode_previous(
+def _decode_previous_hold(
     token: int | None, ended: str | None, resolved: bool = False, failed: bool = False
 ) -> Previous | None:
     return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
 
 
-def previous_at_grant(connection: Connection, session: str, token: int) -> dict[str, Previous]:
+def read_holds_replaced_by_grant(
+    connection: Connection, session: str, token: int
+) -> dict[str, Previous]:
     """Return the last holds that a grant replaced, by key, if its request is still stored."""
     request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
     if request is None:
         return {}
     stored = zip(json.loads(request.names), json.loads(request.outcome)["previous"], strict=True)
-    return {key: hold for key, each in stored if (hold := _decode_previous(*each)) is not None}
+    return {key: hold for key, each in stored if (hold := _decode_previous_hold(*each)) is not None}
 
 
 def mark_completed(connection: Connection, session: str, token: int) -> None:
@@ -103,7 +107,7 @@ def mark_completed(connection: Connection, session: str, token: int) -> None:
     connection.execute(_MARK_COMPLETED, {"a_session": session, "a_token": token})
 
 
-def how_ended(connection: Connection, session: str, token: int) -> str | None:
+def read_hold_end_reason(connection: Connection, session: str, token: int) -> str | None:
     """Return how a live session ended a hold that it no longer has, or None if no such grant is stored."""
     request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
     if request is None:
@@ -111,7 +115,7 @@ def how_ended(connection: Connection, session: str, token: int) -> str | None:
     return "completed" if request.state == "done" else "released"
 
 
-def delete_settled_requests(connection: Connection, request: StoreAcquire) -> None:
+def delete_settled_requests(connection: Connection, request: StoreAcquireRequest) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     connection.execute(
         update(sessions)
@@ -128,11 +132,11 @@ def delete_settled_requests(connection: Connection, request: StoreAcquire) -> No
 
 
 def insert_request(
-    connection: Connection, request: StoreAcquire, state: str, **values: Any
+    connection: Connection, request: StoreAcquireRequest, state: str, **values: Any
 ) -> None:
     """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
     if request.request_id - request.settled > base.REQUESTS_REMEMBERED_MAX:
-        raise base.too_many_requests()
+        raise base.unacknowledged_limit_refusal()
     row = {
         "session": request.session,
         "request_id": request.request_id,
@@ -143,7 +147,9 @@ def insert_request(
     connection.execute(_INSERT, row | values)
 
 
-def update_request(connection: Connection, request: StoreAcquire, **values: Any) -> None:
+def update_request_outcome(
+    connection: Connection, request: StoreAcquireRequest, **values: Any
+) -> None:
     """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, bindparam, delete, or_, select, update
 
-from holdfast.stores.base import closed_key, payload_mismatch
-from holdfast.stores.sql.migration import has_records, require_records
+from holdfast.stores.base import closed_key_refusal, payload_mismatch
+from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.schema import locks, now_ms, records, sessions
-from holdfast.stores.sql.statements import insert_into, is_alive
+from holdfast.stores.sql.statements import insert_into, session_alive_condition
 from holdfast.table.outcomes import ClosedView
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Insert, Row
 
-    from holdfast.stores.base import Refusal, StoreAcquire
+    from holdfast.stores.base import Refusal, StoreAcquireRequest
     from holdfast.table.outcomes import ClosedBy, Ended
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
@@ -38,7 +38,8 @@ _CURRENT: Final = (
     )
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
     .outerjoin(
-        sessions, and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), is_alive())
+        sessions,
+        and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_alive_condition()),
     )
     .where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 )
@@ -55,19 +56,21 @@ _DELETE_EXPIRED: Final = delete(records).where(
 )
 
 
-def _upsert(dialect: str) -> Insert:
+def _build_upsert_statement(dialect: str) -> Insert:
     statement = insert_into(dialect, records)
     values = {each.name: each for each in statement.excluded if each.name != "key"}
     return statement.on_conflict_do_update(index_elements=[records.c.key], set_=values)
 
 
-_UPSERT: Final = {each: _upsert(each) for each in ("sqlite", "postgresql")}
+_UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "postgresql")}
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
-def read(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
+def read_attempts_and_done_records(
+    connection: Connection, keys: Sequence[str]
+) -> dict[str, Row[Any]]:
     """Return the attempts and unexpired done records of the keys."""
-    if not has_records(connection):
+    if not can_use_records_table(connection):
         return {}
     # IN is rendered anew for each call.
     statement = _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
@@ -75,17 +78,17 @@ def read(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     return {each.key: each for each in found}
 
 
-def read_completed(connection: Connection, session: str, token: int) -> Row[Any] | None:
+def read_done_record_of_hold(connection: Connection, session: str, token: int) -> Row[Any] | None:
     """Return one of the done records that a hold wrote."""
     wrote = _CURRENT.where(records.c.token == token, records.c.session == session, ~_IS_ATTEMPT)
     return connection.execute(wrote.limit(1)).first()
 
 
-def list_closures(
+def list_closed_keys(
     connection: Connection, prefix: str, by: ClosedBy | None, after: str | None, limit: int
 ) -> list[ClosedView]:
     """Return up to `limit` closed keys, sorted by key."""
-    require_records(connection)
+    require_records_table(connection)
     if by == "delay":
         return []
     # Keys with a common prefix are adjacent, so a range scan reads one page and not the rest of the table.
@@ -93,10 +96,14 @@ def list_closures(
     page = _CURRENT.where(~_IS_HELD, start).order_by(records.c.key).limit(limit)
     if by is not None:
         page = page.where(_IS_ATTEMPT if by == "in_doubt" else ~_IS_ATTEMPT)
-    return [closure_of(each) for each in connection.execute(page) if each.key.startswith(prefix)]
+    return [
+        closed_key_from_record(each)
+        for each in connection.execute(page)
+        if each.key.startswith(prefix)
+    ]
 
 
-def closure_of(record: Row[Any]) -> ClosedView:
+def closed_key_from_record(record: Row[Any]) -> ClosedView:
     """Convert the record of an ended hold to a view of a done or in-doubt key."""
     if record.expires_ms is not None:
         remaining_ms, result = max(0, record.remaining_ms), record.result.decode()
@@ -105,8 +112,8 @@ def closure_of(record: Row[Any]) -> ClosedView:
     return ClosedView(record.key, "in_doubt", record.token, ended, None)
 
 
-def refusal_for(
-    request: StoreAcquire, found: Mapping[str, Row[Any]], held: Collection[int]
+def acquire_refusal_from_record(
+    request: StoreAcquireRequest, found: Mapping[str, Row[Any]], held: Collection[int]
 ) -> Refusal | None:
     """Return the refusal that a done record or attempt causes for an acquire, or None. `held` lists the active tokens."""
     for key in request.keys:
@@ -119,17 +126,17 @@ def refusal_for(
             if request.attempt.recover and record.expires_ms is None:
                 continue
         if record.token not in held:
-            return closed_key(closure_of(record))
+            return closed_key_refusal(closed_key_from_record(record))
     return None
 
 
-def write(connection: Connection, keys: Sequence[str], **columns: object) -> None:
+def replace_records(connection: Connection, keys: Sequence[str], **columns: object) -> None:
     """Replace the records of the keys. Columns that are not given become null."""
     rows = [{**_BLANK, **columns, "key": key} for key in keys]
     connection.execute(_UPSERT[connection.dialect.name], rows)
 
 
-def remove(connection: Connection, key: str) -> None:
+def delete_record(connection: Connection, key: str) -> None:
     """Delete the record of a key."""
     connection.execute(delete(records).where(records.c.key == key))
 
@@ -137,7 +144,7 @@ def remove(connection: Connection, key: str) -> None:
 def undo_attempt(connection: Connection, attempt: Row[Any]) -> None:
     """Delete an attempt that never started, and restore the doubt that it inherited."""
     if attempt.recovering is None:
-        remove(connection, attempt.key)
+        delete_record(connection, attempt.key)
     else:
         restored = update(records).values(token=attempt.recovering, recovering=None)
         connection.execute(restored.where(records.c.key == attempt.key))

@@ -14,7 +14,7 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.fence_recovery import first_fence
+from holdfast.stores.fence_recovery import fence_from_clock
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -147,7 +147,9 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
     return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 
 
-def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> None:
+def create_tables_and_token_counter(
+    connection: Connection, server: int = 0, fence_floor: int = 0
+) -> None:
     """Create missing tables, and advance the token counter above `fence_floor` and any tokens lost in a failover.
 
     `server` identifies the PostgreSQL instance. Tables of another schema version raise `Refusal`.
@@ -160,7 +162,7 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
         row = {"id": 1, "version": VERSION, "token": server, "number": 0, "swept_ms": 0}
         connection.execute(sa.insert(store).values(row))
         fence_floor = max(
-            fence_floor, first_fence(connection.execute(sa.select(now_ms())).scalar_one())
+            fence_floor, fence_from_clock(connection.execute(sa.select(now_ms())).scalar_one())
         )
     elif found.version != VERSION:
         raise Refusal(
@@ -172,7 +174,7 @@ def create(connection: Connection, server: int = 0, fence_floor: int = 0) -> Non
     if connection.dialect.name == "postgresql":
         if found is not None and found.token != server:
             _skip_lost_tokens(connection, was_known=found.token != 0, server=server)
-        _raise_sequence(connection, fence_floor)
+        _advance_token_sequence(connection, fence_floor)
     elif fence_floor:
         below = store.c.token < fence_floor
         connection.execute(sa.update(store).where(below).values(token=fence_floor))
@@ -189,7 +191,7 @@ def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -
     connection.execute(sa.update(store).values(token=server))
 
 
-def _raise_sequence(connection: Connection, fence_floor: int) -> None:
+def _advance_token_sequence(connection: Connection, fence_floor: int) -> None:
     """Advance the token sequence to `fence_floor`.
 
     The table lock blocks grants between reading and setting the sequence, which could otherwise move it backwards.

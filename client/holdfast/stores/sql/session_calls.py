@@ -10,11 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import delete, select, update
 
-from holdfast.stores.base import Refusal, session_gone
-from holdfast.stores.sql.migration import has_records
-from holdfast.stores.sql.notify import wake
+from holdfast.stores.base import Refusal, session_gone_refusal
+from holdfast.stores.sql.migration import can_use_records_table
+from holdfast.stores.sql.notify import notify_first_waiters
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
-from holdfast.stores.sql.statements import RELEASE_ALL_HOLDS, SELECT_SESSIONS, insert_into, is_alive
+from holdfast.stores.sql.statements import (
+    RELEASE_ALL_HOLDS,
+    SELECT_SESSIONS,
+    insert_into,
+    session_alive_condition,
+)
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -38,20 +43,20 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
     return int(found.deadline_ms - found.now)
 
 
-def renew(connection: Connection, session: str) -> int:
+def renew_session(connection: Connection, session: str) -> int:
     """Restart the lease of a session and return the milliseconds left.
 
     This is one statement, so it waits for any transaction that is ending the session and then sees that end.
     """
     statement = (
         update(sessions)
-        .where(sessions.c.id == session, is_alive())
+        .where(sessions.c.id == session, session_alive_condition())
         .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
         .returning(sessions.c.ttl_ms)
     )
     ttl_ms = connection.execute(statement).scalar()
     if ttl_ms is None:
-        _raise_gone(connection, session)
+        _raise_session_gone(connection, session)
     return int(ttl_ms or 0)
 
 
@@ -70,15 +75,15 @@ def find_lost_holds(
     }
 
 
-def expire(connection: Connection, session: str) -> None:
+def expire_session(connection: Connection, session: str) -> None:
     """Mark a session as expired, which ends its holds uncleanly."""
     connection.execute(update(sessions).where(sessions.c.id == session).values(ended="expired"))
 
 
-def close(connection: Connection, session: str) -> list[int]:
+def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
     freed = connection.execute(
-        RELEASE_ALL_HOLDS[has_records(connection)], {"a_session": session}
+        RELEASE_ALL_HOLDS[can_use_records_table(connection)], {"a_session": session}
     ).all()
     left = connection.execute(
         delete(queue).where(queue.c.session == session).returning(queue.c.key)
@@ -86,15 +91,15 @@ def close(connection: Connection, session: str) -> list[int]:
     changed = {each.key for each in freed} | set(left)
     ended = connection.execute(
         update(sessions)
-        .where(sessions.c.id == session, is_alive())
+        .where(sessions.c.id == session, session_alive_condition())
         .values(ended="released", deadline_ms=now_ms())
     )
     if ended.rowcount == 0:
         found = read_session(connection, session)
         if found is None or found.ended != "released":
-            _raise_gone(connection, session)
+            _raise_session_gone(connection, session)
     connection.execute(delete(requests).where(requests.c.session == session))
-    wake(connection, changed)
+    notify_first_waiters(connection, changed)
     return sorted({int(each.token) for each in freed})
 
 
@@ -117,12 +122,12 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 def check_alive(session: Row[Any] | None) -> Row[Any]:
     """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
     if session is None:
-        raise session_gone(None)
+        raise session_gone_refusal(None)
     if session.ended is not None or session.deadline_ms <= session.now:
-        raise session_gone(session.ended or "expired")
+        raise session_gone_refusal(session.ended or "expired")
     return session
 
 
-def _raise_gone(connection: Connection, session: str) -> None:
+def _raise_session_gone(connection: Connection, session: str) -> None:
     found = read_session(connection, session)
-    raise session_gone(None if found is None else found.ended or "expired")
+    raise session_gone_refusal(None if found is None else found.ended or "expired")

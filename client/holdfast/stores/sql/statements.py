@@ -29,7 +29,7 @@ FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 
 
-def is_alive() -> ColumnElement[bool]:
+def session_alive_condition() -> ColumnElement[bool]:
     """Return the SQL condition that a session has neither ended nor passed its deadline."""
     return and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
 
@@ -94,7 +94,7 @@ COUNT_WAITERS: Final[Select[Any]] = (
     .where(
         queue.c.key.in_(bindparam("some_keys", expanding=True)),
         queue.c.deadline_ms > now_ms(),
-        is_alive(),
+        session_alive_condition(),
     )
     .group_by(queue.c.key)
 )
@@ -106,7 +106,7 @@ COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_n
 _HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER_HELD}
 
 
-def lock_keys(dialect: str, rows: Any) -> Any:
+def build_key_locking_upsert(dialect: str, rows: Any) -> Any:
     """Build the upsert that creates missing key rows and locks all of them until the transaction ends."""
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
@@ -114,11 +114,13 @@ def lock_keys(dialect: str, rows: Any) -> Any:
     ).returning(locks.c.key, locks.c.token, locks.c.session, locks.c.owner, locks.c.ended)
 
 
-LOCK_KEY: Final = {each: lock_keys(each, _HELD_KEY) for each in ("sqlite", "postgresql")}
+LOCK_KEY: Final = {
+    each: build_key_locking_upsert(each, _HELD_KEY) for each in ("sqlite", "postgresql")
+}
 """The statement, by dialect, that creates or locks the row of key `a_key`."""
 
 
-def _build_grant(token: Any) -> Update:
+def _build_grant_update(token: Any) -> Update:
     return (
         update(locks)
         .where(locks.c.key.in_(bindparam("some_keys", expanding=True)))
@@ -129,10 +131,10 @@ def _build_grant(token: Any) -> Update:
     )
 
 
-GRANT_KEYS: Final = _build_grant(bindparam("a_token"))
+GRANT_KEYS: Final = _build_grant_update(bindparam("a_token"))
 """The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
 
-GRANT_ONE_KEY: Final = _build_grant(tokens.next_value())
+GRANT_ONE_KEY: Final = _build_grant_update(tokens.next_value())
 """The update that grants a single locked key row, drawing its token from the PostgreSQL sequence."""
 
 _clock: Final = now_ms() * FENCES_PER_MS
@@ -150,12 +152,14 @@ NEXT_COUNTER_VALUE: Final[dict[tuple[str, str], Any]] = {
 """The statements that draw the next token or waiter number, by dialect and counter name."""
 
 
-def build_release(which: ColumnElement[bool]) -> dict[bool, Update]:
+def build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:
     """Build the updates that release the matching holds of live session `a_session`, locking rows in key order.
 
-    The result is indexed by `migration.has_records`. With records, an attempt that ends this way has failed.
+    The result is indexed by `migration.can_use_records_table`. With records, an attempt that ends this way has failed.
     """
-    alive = select(1).where(sessions.c.id == bindparam("a_session"), is_alive()).exists()
+    alive = (
+        select(1).where(sessions.c.id == bindparam("a_session"), session_alive_condition()).exists()
+    )
     keys = (
         select(locks.c.key)
         .where(which, locks.c.ended.is_(None), alive)
@@ -174,9 +178,9 @@ def build_release(which: ColumnElement[bool]) -> dict[bool, Update]:
 
 
 _HELD_BY_SESSION: Final = locks.c.session == bindparam("a_session")
-RELEASE_ALL_HOLDS: Final = build_release(_HELD_BY_SESSION)
+RELEASE_ALL_HOLDS: Final = build_release_updates(_HELD_BY_SESSION)
 """The updates that release all holds of `a_session`."""
-RELEASE_ONE_HOLD: Final = build_release(
+RELEASE_ONE_HOLD: Final = build_release_updates(
     and_(_HELD_BY_SESSION, locks.c.token == bindparam("a_token"))
 )
 """The updates that release hold `a_token` of `a_session`."""

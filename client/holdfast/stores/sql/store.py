@@ -6,7 +6,7 @@ Invariants:
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`schema.create`).
+  after a failover. A new file has lost data, and the others may have (`schema.create_tables_and_token_counter`).
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have a thread of their own, so that acquires never delay them.
@@ -27,7 +27,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores import base
-from holdfast.stores.base import DoneResult, Granted, LockView, Refusal, StoreAcquire
+from holdfast.stores.base import DoneResult, Granted, LockView, Refusal, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
@@ -43,7 +43,7 @@ from holdfast.stores.sql import (
 )
 from holdfast.stores.sql.engines import READ_ONLY_OPTION
 from holdfast.stores.threads import StoreThreadPool
-from holdfast.stores.waiting import Queued, WaiterWakeups, wait_for_grant
+from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Connection, Engine
 
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.store_address import DirectServerAddress, StoreAddress
+    from holdfast.stores.store_address import StoreAddress, UnpooledPostgresAddress
     from holdfast.table.outcomes import ClosedBy, ClosedView
 
 log = logging.getLogger("holdfast")
@@ -93,7 +93,7 @@ class _DiskFull(Refusal):
 
 
 class SqlStore:
-    """The PostgreSQL and SQLite implementation of `Store` and `RecordStore`, for one client."""
+    """The PostgreSQL and SQLite implementation of `Store` and `OnceResultStore`, for one client."""
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
@@ -102,15 +102,17 @@ class SqlStore:
         self._shown = address.shown
         self._clock = clock
         self._draw = draw
-        arguments = engines.postgres_arguments(
+        arguments = engines.default_libpq_parameters(
             url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
         )
         is_postgres = self.name == "postgresql"
         self._engine = (
             self._open_postgres(url, arguments) if is_postgres else self._open_sqlite(url)
         )
-        self._work = StoreThreadPool("store", THREADS[self.name], self._pool_ended)
-        self._renewals = StoreThreadPool("renew", 1, self._pool_ended)
+        self._work = StoreThreadPool(
+            "store", THREADS[self.name], self._dispose_engine_after_last_pool
+        )
+        self._renewals = StoreThreadPool("renew", 1, self._dispose_engine_after_last_pool)
         self._pools_left = 2
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
@@ -128,27 +130,27 @@ class SqlStore:
         """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
         work = partial(session_calls.open_session, session=session, ttl_ms=ttl_ms, owner=owner)
         left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
-        await self._renewals.run(self._sweep)
+        await self._renewals.run(self._delete_obsolete_rows)
         return left_ms
 
     async def renew(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
 
         def work(connection: Connection) -> int | None:
-            left_ms = session_calls.renew(connection, session)
+            left_ms = session_calls.renew_session(connection, session)
             missing = session_calls.find_lost_holds(
                 connection, session, self._granted.keys_by_token(session)
             )
-            if not self._granted.still_held(session, missing):
+            if not self._granted.filter_unreleased_tokens(session, missing):
                 return left_ms
-            session_calls.expire(connection, session)
+            session_calls.expire_session(connection, session)
             return None
 
         try:
             left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
             if left_ms is None:
                 log.warning("%s has lost a lock that it had granted", self._shown)
-                raise base.session_gone("expired")
+                raise base.session_gone_refusal("expired")
         except Refusal:
             self._granted.ended(session)
             raise
@@ -157,14 +159,16 @@ class SqlStore:
     async def close(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
         self._granted.ended(session)
-        return await self._run(partial(session_calls.close, session=session))
+        return await self._run(partial(session_calls.close_session, session=session))
 
-    async def acquire(self, request: StoreAcquire) -> Granted:
+    async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
-        async def poll(first: bool) -> Granted | Queued:
+        async def poll(first: bool) -> Granted | QueuedAcquireState:
             if not first:
-                waits = await self._read(partial(transactions.peek_waiter, request=request))
+                waits = await self._read(
+                    partial(transactions.queue_state_if_still_blocked, request=request)
+                )
                 if waits is not None:
                     return waits
             try:
@@ -193,7 +197,9 @@ class SqlStore:
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         """Release a hold, recording the outcome of its work if given."""
         self._granted.released(session, token)
-        await self._run(partial(endings.release, session=session, token=token, outcome=outcome))
+        await self._run(
+            partial(endings.release_hold, session=session, token=token, outcome=outcome)
+        )
 
     async def complete(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
@@ -202,22 +208,22 @@ class SqlStore:
         # A worker can keep one session for months, and each of its jobs leaves a row in `holdfast_locks`.
         if self._clock.now() - self._swept_at >= sweeping.SWEEP_EVERY_MS / MS_PER_SECOND:
             self._swept_at = self._clock.now()
-            self._work.submit(self._sweep)
+            self._work.submit(self._delete_obsolete_rows)
         self._granted.released(session, token)
         return await self._run(
-            partial(endings.complete, session=session, token=token, done=done, named=keys)
+            partial(endings.complete_hold, session=session, token=token, done=done, named=keys)
         )
 
     async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
-        return await self._run(partial(endings.resolve, key=key, token=token, done=done))
+        return await self._run(partial(endings.resolve_closed_key, key=key, token=token, done=done))
 
     async def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` done or in-doubt keys, sorted by key."""
         return await self._read(
-            partial(records.list_closures, prefix=prefix, by=by, after=after, limit=limit)
+            partial(records.list_closed_keys, prefix=prefix, by=by, after=after, limit=limit)
         )
 
     async def cancel(self, session: str, request_id: int) -> int | None:
@@ -259,7 +265,7 @@ class SqlStore:
     async def _ensure_listening(self) -> bool:
         return self._listener is not None and await self._listener.ready()
 
-    def _pool_ended(self) -> None:
+    def _dispose_engine_after_last_pool(self) -> None:
         with self._pools:
             self._pools_left -= 1
             is_last = self._pools_left == 0
@@ -308,27 +314,27 @@ class SqlStore:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
         for _ in range(TRANSACTION_ATTEMPTS_MAX):
             try:
-                return self._transaction(work, read_only=read_only)
+                return self._run_transaction_once(work, read_only=read_only)
             except _SchemaNotChecked as unchecked:
                 with self._preparing:
                     if self._database_id != unchecked.database_id:
-                        self._database_id = self._transaction(self._prepare, prepares=True)
+                        self._database_id = self._run_transaction_once(self._prepare, prepares=True)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
-        raise base.overloaded(
+        raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
         )
 
     def _prepare(self, connection: Connection) -> object:
         """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
         database_id = self._identify_database(connection)
-        schema.create(
+        schema.create_tables_and_token_counter(
             connection, database_id if isinstance(database_id, int) else 0, self._fence_floor
         )
-        migration.add_records(connection)
+        migration.create_records_table(connection)
         return database_id
 
-    def _transaction(
+    def _run_transaction_once(
         self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
     ) -> T:
         try:
@@ -352,7 +358,7 @@ class SqlStore:
             try:
                 transaction.commit()
             except SQLAlchemyError as error:
-                if isinstance(error, DBAPIError) and engines.is_refused_commit(error):
+                if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
                     raise self._classify_error(error) from error
                 raise NoResponse(
                     f"{self._shown}, in the middle of COMMIT: {_describe_driver_error(error)}"
@@ -367,17 +373,17 @@ class SqlStore:
                 Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True
             )
         if _is_transient(error):
-            return base.overloaded(_describe_driver_error(error))
+            return base.overloaded_refusal(_describe_driver_error(error))
         reason = engines.diagnose_open_failure(self._engine.url)
         return NotSent(
             f"{self._shown}: {reason or _describe_driver_error(error)}",
             is_lasting=reason is not None,
         )
 
-    def _sweep(self) -> None:
+    def _delete_obsolete_rows(self) -> None:
         """Delete obsolete rows, logging any failure instead of raising it."""
         try:
-            self._transact_with_retry(sweeping.sweep)
+            self._transact_with_retry(sweeping.delete_expired_rows_if_due)
         except (NotSent, NoResponse, Refusal, SQLAlchemyError) as error:
             log.info("could not delete obsolete rows from the lock tables: %s", error)
 
@@ -385,7 +391,7 @@ class SqlStore:
 def _create_listener(
     engine: Engine,
     given: dict[str, Any],
-    direct: DirectServerAddress | None,
+    direct: UnpooledPostgresAddress | None,
     wakes: WaiterWakeups,
     clock: Clock,
 ) -> Any:

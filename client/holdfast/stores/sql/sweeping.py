@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import delete, func, or_, select, update
 
 from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
-from holdfast.stores.sql.migration import has_records
+from holdfast.stores.sql.migration import can_use_records_table
 from holdfast.stores.sql.reads import read_clock_ms
 from holdfast.stores.sql.records import delete_expired
 from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
-from holdfast.stores.sql.statements import is_alive
+from holdfast.stores.sql.statements import session_alive_condition
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -21,7 +21,7 @@ RECORDS_PER_SWEEP: Final = 1_000
 """Expired done records that one sweep deletes. Each `complete` also deletes a few."""
 
 
-def sweep(connection: Connection) -> None:
+def delete_expired_rows_if_due(connection: Connection) -> None:
     """Delete old sessions, ended holds and expired results, unless a client has done so within the last minute.
 
     Locked rows are left for the next time (PostgreSQL), so that other transactions never wait for this one.
@@ -35,7 +35,7 @@ def sweep(connection: Connection) -> None:
     gone = select(sessions.c.id).where(sessions.c.deadline_ms < old)
     for table in (queue, requests):
         connection.execute(delete(table).where(table.c.session.in_(gone)))
-    dead = ~select(1).where(sessions.c.id == locks.c.session, is_alive()).exists()
+    dead = ~select(1).where(sessions.c.id == locks.c.session, session_alive_condition()).exists()
     last = select(func.max(locks.c.token)).scalar_subquery()
     # Count rows, since tokens can jump, and keep everything above `previous_horizon`.
     oldest = (
@@ -53,7 +53,7 @@ def sweep(connection: Connection) -> None:
         )
         .with_for_update(skip_locked=True)
     )
-    if has_records(connection):
+    if can_use_records_table(connection):
         delete_expired(connection, read_clock_ms(connection), RECORDS_PER_SWEEP)
         # The row of a key in doubt tells the operator how the attempt ended.
         attempts = select(1).where(records.c.key == locks.c.key, records.c.expires_ms.is_(None))

@@ -26,10 +26,16 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
-from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Granted, HolderView, Refusal, StoreAcquire
+from holdfast.stores.base import (
+    PREVIOUS_HOLDS_RETAINED,
+    Granted,
+    HolderView,
+    Refusal,
+    StoreAcquireRequest,
+)
 from holdfast.stores.sql import endings, key_rows, outcomes, records
-from holdfast.stores.sql.migration import require_records
-from holdfast.stores.sql.notify import wake
+from holdfast.stores.sql.migration import require_records_table
+from holdfast.stores.sql.notify import notify_first_waiters
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
 from holdfast.stores.sql.statements import (
     COUNT_WAITERS,
@@ -38,9 +44,9 @@ from holdfast.stores.sql.statements import (
     GRANT_ONE_KEY,
     NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
-    is_alive,
+    session_alive_condition,
 )
-from holdfast.stores.waiting import Queued
+from holdfast.stores.waiting import QueuedAcquireState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -53,35 +59,37 @@ if TYPE_CHECKING:
 
 
 def acquire(
-    connection: Connection, request: StoreAcquire, first: bool
-) -> Granted | Queued | Refusal:
+    connection: Connection, request: StoreAcquireRequest, first: bool
+) -> Granted | QueuedAcquireState | Refusal:
     """Grant, queue or refuse an acquire in one transaction.
 
     `first` marks a new call from the client, which may extend the wait, as opposed to a poll.
     """
     if request.attempt is not None:
-        require_records(connection)
-    known = outcomes.read_request(connection, request.session, request.request_id)
+        require_records_table(connection)
+    known = outcomes.read_live_session_and_request(connection, request.session, request.request_id)
     if known.state is not None:
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
             return replayed
     elif request.request_id <= known.settled:
-        raise base.request_conflict(base.REQUEST_ID_SETTLED_MESSAGE)
-    rows = key_rows.lock(connection, request.keys)
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
+    rows = key_rows.create_and_lock_rows(connection, request.keys)
     if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
-        known = outcomes.read_request(connection, request.session, request.request_id)
+        known = outcomes.read_live_session_and_request(
+            connection, request.session, request.request_id
+        )
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
             return replayed
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
-    holders, free = key_rows.read_holds(connection, rows)
-    found = records.read(connection, request.keys)
-    refusal = records.refusal_for(request, found, [each.token for each in holders])
+    holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
+    found = records.read_attempts_and_done_records(connection, request.keys)
+    refusal = records.acquire_refusal_from_record(request, found, [each.token for each in holders])
     if refusal is not None:
-        return _refuse(connection, request, number, refusal)
+        return _store_refusal_and_dequeue(connection, request, number, refusal)
     ahead = _count_waiters_ahead(connection, request.keys, number)
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
@@ -89,16 +97,29 @@ def acquire(
             connection, request, owner, number, free, found, known.deadline_ms - known.now
         )
     if number is None and request.wait_ms == 0:
-        return _refuse(connection, request, None, base.held(holders, _longest_queue(ahead)))
-    if number is None:
-        return _enqueue(
-            connection, request, owner, _blocked_ms(holders, ahead), _longest_queue(ahead)
+        return _store_refusal_and_dequeue(
+            connection, request, None, base.key_held_refusal(holders, _longest_queue_length(ahead))
         )
-    waits = Queued(int(number), 0, _blocked_ms(holders, ahead), _longest_queue(ahead))
-    return _continue_or_time_out(connection, request, waits, first)
+    if number is None:
+        return _enqueue_waiter(
+            connection,
+            request,
+            owner,
+            _ms_until_first_blocker_expires(holders, ahead),
+            _longest_queue_length(ahead),
+        )
+    waits = QueuedAcquireState(
+        int(number),
+        0,
+        _ms_until_first_blocker_expires(holders, ahead),
+        _longest_queue_length(ahead),
+    )
+    return _extend_or_time_out_wait(connection, request, waits, first)
 
 
-def peek_waiter(connection: Connection, request: StoreAcquire) -> Queued | None:
+def queue_state_if_still_blocked(
+    connection: Connection, request: StoreAcquireRequest
+) -> QueuedAcquireState | None:
     """Return a waiter's queue state if it is certainly still blocked, or None if `acquire` must decide.
 
     This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
@@ -113,20 +134,24 @@ def peek_waiter(connection: Connection, request: StoreAcquire) -> Queued | None:
     left_ms = connection.execute(mine).scalar()
     if left_ms is None or left_ms <= 0:
         return None
-    found = records.read(connection, request.keys)
-    if records.refusal_for(request, found, [each.token for each in found.values() if each.is_held]):
+    found = records.read_attempts_and_done_records(connection, request.keys)
+    if records.acquire_refusal_from_record(
+        request, found, [each.token for each in found.values() if each.is_held]
+    ):
         return None
     holding = (
         select(func.min(sessions.c.deadline_ms) - now_ms())
         .join(locks, sessions.c.id == locks.c.session)
-        .where(locks.c.key.in_(request.keys), locks.c.ended.is_(None), is_alive())
+        .where(locks.c.key.in_(request.keys), locks.c.ended.is_(None), session_alive_condition())
     )
     ahead = _count_waiters_ahead(connection, request.keys, known.number)
     ends = [connection.execute(holding).scalar(), *(each.left_ms for each in ahead)]
     blocked = [int(each) for each in ends if each is not None]
     if not blocked:
         return None
-    return Queued(int(known.number), int(left_ms), max(0, min(blocked)), _longest_queue(ahead))
+    return QueuedAcquireState(
+        int(known.number), int(left_ms), max(0, min(blocked)), _longest_queue_length(ahead)
+    )
 
 
 def _count_waiters_ahead(
@@ -138,19 +163,21 @@ def _count_waiters_ahead(
     return connection.execute(COUNT_WAITERS_AHEAD, {"some_keys": keys, "a_number": number}).all()
 
 
-def _longest_queue(ahead: Iterable[Row[Any]]) -> int:
+def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
     """Return the largest waiter count among the queues of a request's keys."""
     return max((int(each.waiters) for each in ahead), default=0)
 
 
-def _blocked_ms(holders: Iterable[HolderView], ahead: Iterable[Row[Any]]) -> int | None:
+def _ms_until_first_blocker_expires(
+    holders: Iterable[HolderView], ahead: Iterable[Row[Any]]
+) -> int | None:
     ends = [each.remaining_ms for each in holders] + [int(each.left_ms) for each in ahead]
     return max(0, min(ends)) if ends else None
 
 
 def _grant(
     connection: Connection,
-    request: StoreAcquire,
+    request: StoreAcquireRequest,
     owner: str | None,
     number: int | None,
     free: Mapping[str, Previous | None],
@@ -162,7 +189,9 @@ def _grant(
     if request.attempt is not None:
         key, digest = request.attempt.key, request.attempt.digest
         recovering = found[key].token if key in found else None
-        records.write(connection, [key], token=token, digest=digest, recovering=recovering)
+        records.replace_records(
+            connection, [key], token=token, digest=digest, recovering=recovering
+        )
     previous = tuple(free[key] for key in request.keys)
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
     granted = Granted(token, request.keys, int(remaining_ms), previous, horizon, recovering)
@@ -171,12 +200,14 @@ def _grant(
         outcomes.insert_request(connection, request, "granted", token=token, outcome=outcome)
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request(connection, request, state="granted", token=token, outcome=outcome)
+        outcomes.update_request_outcome(
+            connection, request, state="granted", token=token, outcome=outcome
+        )
     return granted
 
 
-def _refuse(
-    connection: Connection, request: StoreAcquire, number: int | None, refusal: Refusal
+def _store_refusal_and_dequeue(
+    connection: Connection, request: StoreAcquireRequest, number: int | None, refusal: Refusal
 ) -> Refusal:
     """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
     if number is None:
@@ -185,14 +216,14 @@ def _refuse(
         )
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request(
+        outcomes.update_request_outcome(
             connection, request, state="refused", outcome=outcomes.encode_refusal(refusal)
         )
-        wake(connection, request.keys)
+        notify_first_waiters(connection, request.keys)
     return refusal
 
 
-def _write_hold(connection: Connection, request: StoreAcquire, owner: str | None) -> int:
+def _write_hold(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
     """Write a new hold to the locked key rows and return its token."""
     names = {"some_keys": request.keys, "a_session": request.session, "an_owner": owner}
     if len(request.keys) == 1 and connection.dialect.name == "postgresql":
@@ -204,13 +235,13 @@ def _write_hold(connection: Connection, request: StoreAcquire, owner: str | None
     return int(taken.scalars().all()[0])
 
 
-def _enqueue(
+def _enqueue_waiter(
     connection: Connection,
-    request: StoreAcquire,
+    request: StoreAcquireRequest,
     owner: str | None,
     blocked_ms: int | None,
     before: int,
-) -> Queued:
+) -> QueuedAcquireState:
     number = _next_counter_value(connection, "number")
     names = json.dumps(request.keys, ensure_ascii=False)
     common = {"number": number, "session": request.session, "owner": owner, "names": names}
@@ -223,12 +254,12 @@ def _enqueue(
         )
     )
     outcomes.insert_request(connection, request, "waiting", number=number)
-    return Queued(number, request.wait_ms, blocked_ms, before)
+    return QueuedAcquireState(number, request.wait_ms, blocked_ms, before)
 
 
-def _continue_or_time_out(
-    connection: Connection, request: StoreAcquire, waits: Queued, first: bool
-) -> Queued | Refusal:
+def _extend_or_time_out_wait(
+    connection: Connection, request: StoreAcquireRequest, waits: QueuedAcquireState, first: bool
+) -> QueuedAcquireState | Refusal:
     """Keep a waiter queued, extending its deadline on a new call, or refuse it if its wait has timed out."""
     mine = queue.c.number == waits.number
     if first:
@@ -241,7 +272,9 @@ def _continue_or_time_out(
     ).scalar()
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
-    return _refuse(connection, request, waits.number, base.wait_timed_out())
+    return _store_refusal_and_dequeue(
+        connection, request, waits.number, base.wait_timeout_refusal()
+    )
 
 
 def _next_counter_value(connection: Connection, name: str) -> int:
@@ -257,10 +290,10 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
 
     The request is re-read after its keys are locked, because another transaction may be granting it.
     """
-    known = outcomes.read_request(connection, session, request_id)
+    known = outcomes.read_live_session_and_request(connection, session, request_id)
     if known.state is None:
         if request_id > known.settled:
-            refusal = base.wait_timed_out("cancelled by its client before it arrived")
+            refusal = base.wait_timeout_refusal("cancelled by its client before it arrived")
             row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
             connection.execute(
                 insert(requests).values(**row, outcome=outcomes.encode_refusal(refusal))
@@ -269,18 +302,18 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     keys = json.loads(known.names)
     if not keys:
         return None
-    key_rows.lock(connection, keys)
-    known = outcomes.read_request(connection, session, request_id)
+    key_rows.create_and_lock_rows(connection, keys)
+    known = outcomes.read_live_session_and_request(connection, session, request_id)
     this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
-        refusal = base.wait_timed_out("cancelled by its client")
+        refusal = base.wait_timeout_refusal("cancelled by its client")
         connection.execute(delete(queue).where(queue.c.number == known.number))
         connection.execute(
             update(requests)
             .where(this)
             .values(state="refused", outcome=outcomes.encode_refusal(refusal))
         )
-        wake(connection, keys)
+        notify_first_waiters(connection, keys)
     elif known.state == "granted" and endings.end_hold(connection, session, known.token, "unused"):
         return int(known.token)
     return None

@@ -13,10 +13,10 @@ from holdfast import wire
 from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import endpoints_option
-from holdfast.cli.errors import fail_on
+from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
-from holdfast_coordinator.cli.config_loading import handle_server_errors
+from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
@@ -90,11 +90,11 @@ def verify(file: Path, as_json: bool) -> None:
     print_verified(file, _inspect_backup(file), as_json=as_json)
 
 
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def _inspect_backup(file: Path) -> dict[str, Any]:
     from holdfast_coordinator import backups
 
-    with fail_on(backups.BackupError):
+    with exit_on_exception(backups.BackupError):
         return backups.inspect_backup(file)
 
 

@@ -14,7 +14,7 @@ from holdfast.cli.output import fail, print_json
 from holdfast_coordinator.cli.config_loading import (
     CONFIG_FILE_NAME,
     config_option,
-    handle_server_errors,
+    exit_on_import_or_config_error,
     load_config,
     print_warnings,
     resolve_config_path,
@@ -34,7 +34,7 @@ def config() -> None:
     type=FILE_PATH,
     metavar="[FILE]",
 )
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def init(file: Path) -> None:
     """Write a commented configuration for three local nodes to FILE (default: cluster.yml).
 
@@ -63,7 +63,7 @@ def init(file: Path) -> None:
 @click.argument("file", required=False, type=FILE_PATH)
 @config_option("The file to validate if FILE is omitted (default: cluster.yml).")
 @json_option
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     """Validate a configuration file as a node would at start-up.
 

@@ -8,10 +8,10 @@ from typing import Any
 import click
 
 from holdfast.cli.arguments import EXISTING_DIRECTORY
-from holdfast.cli.errors import fail_on
+from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_verified
-from holdfast_coordinator.cli.config_loading import handle_server_errors
+from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 
 @click.group(short_help="Inspect a node's Raft log on disk.")
@@ -22,7 +22,7 @@ def journal() -> None:
 @journal.command("verify", short_help="Verify and summarize a journal.")
 @click.argument("directory", metavar="DIR", type=EXISTING_DIRECTORY)
 @json_option
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def verify(directory: Path, as_json: bool) -> None:
     """Verify the journal in the data directory DIR (such as data/n1) as a node would at start-up.
 
@@ -33,7 +33,7 @@ def verify(directory: Path, as_json: bool) -> None:
     """
     from holdfast_coordinator import journal_tool
 
-    with fail_on(journal_tool.CorruptJournalError):
+    with exit_on_exception(journal_tool.CorruptJournalError):
         found = journal_tool.verify(directory)
     print_verified(directory, found, as_json=as_json)
 
@@ -43,7 +43,7 @@ def verify(directory: Path, as_json: bool) -> None:
 @click.option("--from", "first", type=click.IntRange(1), help="The first index to show.")
 @click.option("--to", "last", type=click.IntRange(1), help="The last index to show.")
 @json_option
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def dump(directory: Path, first: int | None, last: int | None, as_json: bool) -> None:
     """Print the Raft log entries in the data directory DIR, oldest first.
 
@@ -57,7 +57,7 @@ def dump(directory: Path, first: int | None, last: int | None, as_json: bool) ->
     """
     from holdfast_coordinator import journal_tool
 
-    with fail_on(journal_tool.CorruptJournalError):
+    with exit_on_exception(journal_tool.CorruptJournalError):
         for entry in journal_tool.dump(directory, first, last):
             print_json(entry) if as_json else click.echo(_format_entry(entry))
 

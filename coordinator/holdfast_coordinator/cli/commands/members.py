@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS, endpoints_option
-from holdfast.cli.errors import fail_on
+from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option, wait_option
 from holdfast.cli.output import (
     create_console,
@@ -45,7 +45,7 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
     """
     if context.invoked_subcommand is not None:
         return
-    view = asyncio.run(_fetch_view_or_exit(endpoints))
+    view = asyncio.run(_fetch_cluster_status_or_exit(endpoints))
     if view is None:
         fail(
             f"{membership.NO_LEADER_MESSAGE}; run `holdfast status` to check each node",
@@ -164,7 +164,7 @@ def apply(
         endpoints = ",".join(addresses.http for addresses in wanted.values())
     urls = admin_api.parse_node_urls(endpoints)
     report_progress = print_notice if as_json else click.echo
-    with fail_on(membership.MembershipChangeError):
+    with exit_on_exception(membership.MembershipChangeError):
         surplus = asyncio.run(
             membership.reconcile_over_http(
                 config.cluster_id, wanted, urls, wait_seconds, report_progress, removes=removes
@@ -183,17 +183,19 @@ def apply(
 async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
     timer = PollTimer(seconds)
     while True:
-        view = await _fetch_view_or_exit(endpoints)
+        view = await _fetch_cluster_status_or_exit(endpoints)
         if view is not None and any(m["name"] == node and m.get("votes") for m in view["nodes"]):
             return True
         if not await timer.wait():
             return False
 
 
-async def _fetch_view_or_exit(endpoints: str) -> dict[str, Any] | None:
+async def _fetch_cluster_status_or_exit(endpoints: str) -> dict[str, Any] | None:
     async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
-            return await membership.fetch_leader_view(http, admin_api.parse_node_urls(endpoints))
+            return await membership.fetch_leader_cluster_status(
+                http, admin_api.parse_node_urls(endpoints)
+            )
         except admin_api.AdminRequestError as refused:
             fail(str(refused), refused.exit_code)
 

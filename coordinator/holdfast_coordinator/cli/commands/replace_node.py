@@ -10,7 +10,7 @@ import click
 from holdfast.cli.admin_api import post_or_exit
 from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.connection import endpoints_option
-from holdfast.cli.errors import fail_on
+from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option, wait_option
 from holdfast.cli.output import print_json, print_notice
 from holdfast_coordinator.cli.config_loading import load_config
@@ -65,7 +65,7 @@ def replace_node(
       69  no node responded, or there is no leader
     """
     if config_path is not None:
-        _replace_machine(node, config_path, frozenset(without), wait_seconds, as_json)
+        _plan_and_run_node_replacement(node, config_path, frozenset(without), wait_seconds, as_json)
         return
     payload = asyncio.run(post_or_exit(endpoints, "replace-node", {"node": node}))
     print_json(payload) if as_json else click.echo(
@@ -73,12 +73,12 @@ def replace_node(
     )
 
 
-def _replace_machine(
+def _plan_and_run_node_replacement(
     node: str, config_path: Path, without: frozenset[str], wait_seconds: float, as_json: bool
 ) -> None:
     config = load_config(config_path)
     plan = plan_replacement(config, node, without)
-    with fail_on(UnsafeReplacementError):
+    with exit_on_exception(UnsafeReplacementError):
         asyncio.run(replace_over_http(plan, wait_seconds, print_notice if as_json else click.echo))
     if as_json:
         print_json({"node": node, "epoch": plan.epoch})

@@ -9,7 +9,7 @@ import click
 
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_FILE
-from holdfast.cli.errors import fail_on
+from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
 from holdfast_coordinator.cli import config_loading
@@ -43,7 +43,7 @@ from holdfast_coordinator.cli import config_loading
     help="Write to DIRECTORY/<name> instead of the configured data_dir.",
 )
 @json_option
-@config_loading.handle_server_errors()
+@config_loading.exit_on_import_or_config_error()
 def restore(
     file: Path | None,
     without_backup: bool,
@@ -84,7 +84,7 @@ def restore(
             "stopped until every machine is restored",
             exit_codes.FAILED,
         )
-    with fail_on(backups.BackupError):
+    with exit_on_exception(backups.BackupError):
         done = dataclasses.asdict(
             backups.restore_without_backup(config, nodes, data_dir=data_dir)
             if file is None

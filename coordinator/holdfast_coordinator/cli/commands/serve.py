@@ -55,7 +55,7 @@ def serve(
     path = config_loading.resolve_config_path(config_path)
     overrides = {} if log_format is None else {"HOLDFAST_LOG_FORMAT": log_format}
     config = config_loading.load_config(path, {**os.environ, **overrides})
-    with config_loading.handle_server_errors():
+    with config_loading.exit_on_import_or_config_error():
         config.node(node)
         config.check_certificates(node)
         from holdfast_coordinator.server import run

@@ -10,7 +10,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
-from holdfast_coordinator.cli.config_loading import handle_server_errors
+from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 
 @click.group(short_help="Inspect a node's snapshot files.")
@@ -21,7 +21,7 @@ def snapshot() -> None:
 @snapshot.command("inspect", short_help="Verify and summarize a snapshot file.")
 @click.argument("file", type=EXISTING_FILE)
 @json_option
-@handle_server_errors()
+@exit_on_import_or_config_error()
 def inspect(file: Path, as_json: bool) -> None:
     """Verify the snapshot FILE and summarize its contents, without keys or owners.
 

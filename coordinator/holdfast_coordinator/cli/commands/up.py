@@ -38,7 +38,7 @@ DATA_FOLDER: Final = Path("data")
     help="Print the nodes' logs instead of writing them to files.",
 )
 @json_option
-@config_loading.handle_server_errors()
+@config_loading.exit_on_import_or_config_error()
 def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: bool) -> None:
     """Start every node in cluster.yml as a local process and keep it running.
 
@@ -59,7 +59,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
 
     path = _find_or_create_config(config_path)
     loaded = config_loading.load_config(path)
-    if problem := bootstrap_check.find_startup_deadlock(loaded):
+    if problem := bootstrap_check.find_missing_bootstrap_error(loaded):
         fail(problem, exit_codes.USAGE)
     bootstrap = bootstrap_check.is_new_cluster(loaded)
     nodes = local_nodes.list_local_nodes(loaded)
@@ -74,7 +74,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
         click.echo(f"starting {names} ({text if has_defaults else path})")
     logs = NodeLogs(None if as_json or show_logs else {node.name: node.log for node in nodes})
     report = (
-        _report_json
+        _print_event_as_json
         if as_json
         else EventPrinter(
             nodes,
@@ -85,7 +85,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
     command = processes.build_serve_command(path.absolute(), bootstrap=bootstrap)
     tls = local_nodes.create_readiness_tls_context(loaded)
     exit_code = asyncio.run(
-        _supervise(nodes, command, report, logs, restart=not no_restart, tls=tls)
+        _supervise_local_nodes(nodes, command, report, logs, restart=not no_restart, tls=tls)
     )
     raise click.exceptions.Exit(exit_code)
 
@@ -106,7 +106,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
         )
 
 
-async def _supervise(
+async def _supervise_local_nodes(
     nodes: Sequence[local_nodes.LocalNode],
     command: Sequence[str],
     report: Callable[[SupervisorEvent], None],
@@ -139,7 +139,7 @@ def _ignore_closed_stdout(
     return report_safely
 
 
-def _report_json(event: SupervisorEvent) -> None:
+def _print_event_as_json(event: SupervisorEvent) -> None:
     print_json(event.as_json())
 
 

@@ -133,7 +133,7 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
             if each is not None
         ):
             raise build_forbidden_error()
-    elif not identity.has_right(right) or (
+    elif not identity.has_right_on_any_key(right) or (
         keys is not None and not all(identity.can_access(right, key) for key in keys)
     ):
         raise build_forbidden_error()

@@ -24,7 +24,7 @@ from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, S
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.node.types import PayloadReader
+    from holdfast_coordinator.node.types import SnapshotPayloadReader
 
 READ_CHUNK_BYTES: Final = 256 * 1024
 """Bytes of the backup file read per event loop iteration: under 1 ms, since the file is still cached."""
@@ -66,7 +66,7 @@ class BackupHandlers:
             self._is_sending = False
 
     async def _send_backup(
-        self, request: web.Request, head: bytes, payload: PayloadReader
+        self, request: web.Request, head: bytes, payload: SnapshotPayloadReader
     ) -> web.StreamResponse:
         stream = ChunkedResponse(request, _RESPONSE_HEADERS, self._slow_reader_seconds)
         await stream.send_headers()

@@ -18,7 +18,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     define_post_route,
     parse_query,
     read_body,
-    read_body_without_query,
+    read_body_rejecting_query,
 )
 from holdfast_coordinator.http.routes.report_views import (
     NodeReportView,
@@ -79,7 +79,7 @@ class ClusterHandlers:
         parse_query(request, queries.NO_PARAMETERS)
         if request.body_exists:
             body = await read_body(request, bodies.decode_step_down)
-            get_audit_fields(request).update(operations.step_down(body))
+            get_audit_fields(request).update(operations.parse_step_down_request(body))
         with translate_admin_refusal():
             leader = await self._context.node.step_down()
         get_audit_fields(request).update(leader=leader)
@@ -87,7 +87,7 @@ class ClusterHandlers:
 
     async def replace_node(self, request: web.Request) -> web.Response:
         """Allow a cluster member to rejoin with a new data directory."""
-        body = await read_body_without_query(request, bodies.decode_replace)
+        body = await read_body_rejecting_query(request, bodies.decode_replace)
         names = [member.name for member in self._context.node.status().nodes]
         if body.node not in names:
             raise bad_request(
@@ -103,7 +103,7 @@ class ClusterHandlers:
         parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
             epoch = await self._context.node.reload()
-        return build_response(request, views.Reloaded(epoch))
+        return build_response(request, views.ConfigReloadedView(epoch))
 
     async def get_openapi_document(self, request: web.Request) -> web.Response:
         """Respond with the OpenAPI specification."""
@@ -111,12 +111,12 @@ class ClusterHandlers:
 
     async def check_liveness(self, request: web.Request) -> web.Response:
         """Respond to the liveness probe, which succeeds whenever the process is serving."""
-        return build_response(request, views.Alive(alive=True))
+        return build_response(request, views.LivenessView(alive=True))
 
     async def check_readiness(self, request: web.Request) -> web.Response:
         """Respond to the readiness probe, which fails if the node has no leader or lags behind the log."""
         if self._context.node.is_ready:
-            return build_response(request, views.Ready(ready=True))
+            return build_response(request, views.ReadinessView(ready=True))
         if self._context.node.status().leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
         raise Problem(

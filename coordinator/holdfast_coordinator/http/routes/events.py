@@ -35,7 +35,7 @@ from holdfast_coordinator.http.server.chunked_response import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from holdfast.table.event_log import Record
+    from holdfast.table.event_log import EventRecord
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 EVENT_STREAM_MEDIA_TYPE: Final = "text/event-stream"
@@ -155,7 +155,9 @@ def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes
     return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode_json(data))
 
 
-def _encode_event_chunks(records: Iterable[Record], prefixes: tuple[str, ...]) -> Iterator[bytes]:
+def _encode_event_chunks(
+    records: Iterable[EventRecord], prefixes: tuple[str, ...]
+) -> Iterator[bytes]:
     """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
     piece = bytearray()
     for each in filter_events_by_prefix(prefixes, records):

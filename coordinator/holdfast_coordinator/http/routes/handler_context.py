@@ -23,7 +23,7 @@ from holdfast.wire import Code
 from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
-from holdfast_coordinator.http.routes.late_writes import LateWriteLog
+from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.types import NodePort, Unknown
@@ -72,7 +72,7 @@ class HandlerContext:
     limits: HttpLimits
     new_session: Callable[[], str]
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
-    late_writes: LateWriteLog = field(default_factory=LateWriteLog)
+    late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
         """Submit an operation on behalf of `identity` and return its successful outcome.
@@ -81,15 +81,17 @@ class HandlerContext:
             Problem: The outcome is not of the `expected` type.
         """
         outcome = await self.node.submit(
-            ownership.scope_to_identity(identity, operation), identity.name or ""
+            ownership.scope_session_id_to_identity(identity, operation), identity.name or ""
         )
         if not isinstance(outcome, Unknown):
             outcome = ownership.restore_client_session_id(identity, operation, outcome)
         if isinstance(outcome, expected):
             return outcome
-        raise self.convert_failure(identity, outcome)
+        raise self.failed_outcome_to_api_error(identity, outcome)
 
-    def convert_failure(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
+    def failed_outcome_to_api_error(
+        self, identity: Identity, outcome: Outcome | Unknown
+    ) -> Problem:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
@@ -138,9 +140,9 @@ class HandlerContext:
 
         while (page := await self.run_in_time_slice(step)) is None:
             pass
-        return self.mark_if_local(page, consistency)
+        return self.add_lag_if_local_read(page, consistency)
 
-    def mark_if_local(self, view: S, consistency: queries.Consistency) -> S:
+    def add_lag_if_local_read(self, view: S, consistency: queries.Consistency) -> S:
         """Return `view`, marked with this node's lag if the read was local."""
         return views.mark_as_local_read(view, self.node.lag_ms) if consistency == "local" else view
 
@@ -152,7 +154,7 @@ class HandlerContext:
     ) -> web.Response:
         """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
         machine = await (self.node.readable_table() if consistency == "local" else self.barrier())
-        return build_response(request, self.mark_if_local(read_table(machine), consistency))
+        return build_response(request, self.add_lag_if_local_read(read_table(machine), consistency))
 
 
 def define_post_route(path: str, handler: Handler) -> web.RouteDef:
@@ -162,7 +164,7 @@ def define_post_route(path: str, handler: Handler) -> web.RouteDef:
 
 def parse_query(request: web.Request, allowed: frozenset[str]) -> dict[str, str]:
     """Parse the request's query string, rejecting parameters that are not in `allowed`."""
-    return queries.parse(request.rel_url.raw_query_string, allowed)
+    return queries.parse_query_string(request.rel_url.raw_query_string, allowed)
 
 
 def parse_consistency(request: web.Request) -> queries.Consistency:
@@ -177,7 +179,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
-async def read_body_without_query(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body_rejecting_query(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
         parse_query(request, queries.NO_PARAMETERS)

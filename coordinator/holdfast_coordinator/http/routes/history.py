@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from holdfast.protocol import bodies, history_views, operations, queries
-from holdfast.protocol.export import export
+from holdfast.protocol.export import export_event_log
 from holdfast.protocol.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
@@ -49,7 +49,7 @@ class HistoryHandlers:
         return [
             web.get("/v1/locks/explain", self.explain_from_query),
             define_post_route("/v1/locks/explain", self.explain_from_body),
-            web.get("/v1/history", self.get_history),
+            web.get("/v1/history", self.get_history_from_query),
             define_post_route("/v1/history/read", self.read_history),
             web.get("/v1/history/export", self.export_event_log, allow_head=False),
         ]
@@ -72,7 +72,7 @@ class HistoryHandlers:
     ) -> web.Response:
         context = self._context
         node, shown_max = context.node, context.limits.waiters_shown_max
-        key = operations.explain(body)
+        key = operations.parse_explain_request(body)
         identity = get_identity(request)
         authorize(identity, "GET /v1/locks/explain", (key,))
 
@@ -86,9 +86,9 @@ class HistoryHandlers:
         if consistency == "linearizable":
             await context.barrier()
         found = await context.run_in_time_slice(explanation)
-        return build_response(request, context.mark_if_local(found, consistency))
+        return build_response(request, context.add_lag_if_local_read(found, consistency))
 
-    async def get_history(self, request: web.Request) -> web.Response:
+    async def get_history_from_query(self, request: web.Request) -> web.Response:
         """Respond with a page of history for the lock named in the query string."""
         values = parse_query(request, queries.HISTORY_PARAMETERS)
         consistency = queries.parse_consistency(values)
@@ -106,7 +106,7 @@ class HistoryHandlers:
         self, request: web.Request, body: bodies.HistoryBody, consistency: queries.Consistency
     ) -> web.Response:
         context, node = self._context, self._context.node
-        read = operations.read_history(body, context.limits.list_limit_max)
+        read = operations.parse_history_request(body, context.limits.list_limit_max)
         identity = get_identity(request)
         authorize(identity, "GET /v1/history", (read.key,))
         if consistency == "linearizable":
@@ -117,7 +117,7 @@ class HistoryHandlers:
         event_log = (await node.readable_table()).event_log
         first, last = event_log.first_revision, event_log.last_revision
         records = [
-            history_views.record_view(each, filter_readable_keys(identity, each.keys))
+            history_views.build_event_view(each, filter_readable_keys(identity, each.keys))
             for each in search.found
         ]
         late = context.late_writes.find_recent(
@@ -128,7 +128,7 @@ class HistoryHandlers:
             )
         )
         page = history_views.HistoryPage(read.key, records, search.following, first, last, late)
-        return build_response(request, context.mark_if_local(page, consistency))
+        return build_response(request, context.add_lag_if_local_read(page, consistency))
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
@@ -142,7 +142,7 @@ class HistoryHandlers:
             detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"
             raise Problem(Code.NO_LONGER_KEPT, detail, first_revision=event_log.first_revision)
         stream = ChunkedResponse(request, _EXPORT_HEADERS, self._slow_reader_seconds)
-        pieces = export(event_log, self._context.node.status().cluster, after)
+        pieces = export_event_log(event_log, self._context.node.status().cluster, after)
         await stream.send_headers()
         try:
             while (

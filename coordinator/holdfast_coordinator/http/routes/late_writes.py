@@ -14,7 +14,7 @@ from holdfast.protocol.history_views import LateWriteView
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.protocol.bodies import LateWriteBody
+    from holdfast.protocol.bodies import StaleWriteReportBody
 
 STORED_REPORTS_MAX: Final = 1_000
 """Maximum late-write reports kept in memory: under 1 MB, searchable in 0.1 ms."""
@@ -23,13 +23,13 @@ REPORTS_PER_RESPONSE_MAX: Final = 20
 """Maximum late-write reports in one response; the newest are chosen."""
 
 
-class LateWriteLog:
+class RejectedStaleWriteLog:
     """A bounded in-memory log of writes that were rejected for a stale fencing token."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, int], LateWriteView] = {}
 
-    def record_report(self, body: LateWriteBody) -> None:
+    def record_report(self, body: StaleWriteReportBody) -> None:
         """Store a report of a rejected write, ignoring duplicates and evicting the oldest report when full."""
         wall_ms = int(datetime.now(UTC).timestamp() * 1000)  # diagnostic only
         report = LateWriteView(body.key, body.fence, body.highest, wall_ms)

@@ -16,11 +16,11 @@ from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
-from holdfast.table.scanning import IN_USE, Scan, closed_key_filter
+from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
-from holdfast_coordinator.http.auth.ownership import scope_to_identity
+from holdfast_coordinator.http.auth.ownership import scope_session_id_to_identity
 from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
 from holdfast_coordinator.http.auth.visibility import redact_lock_state
 from holdfast_coordinator.http.routes.handler_context import (
@@ -30,7 +30,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     parse_consistency,
     parse_query,
     read_body,
-    read_body_without_query,
+    read_body_rejecting_query,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
@@ -55,12 +55,12 @@ class LockHandlers:
             define_post_route("/v1/locks/acquire", self.acquire),
             define_post_route("/v1/locks/late-write", self.report_late_write),
             define_post_route("/v1/locks/force-release", self.force_release),
-            define_post_route("/v1/locks/resolve", self.resolve_key),
-            define_post_route("/v1/locks/read", self.read_locks),
+            define_post_route("/v1/locks/resolve", self.reopen_key_or_mark_done),
+            define_post_route("/v1/locks/read", self.list_locks_from_body),
             web.get("/v1/locks", self.list_locks),
-            web.get("/v1/locks/check", self.check_token),
-            web.get("/v1/closed", self.list_closed_keys),
-            define_post_route("/v1/closed/read", self.read_closed_keys),
+            web.get("/v1/locks/check", self.check_token_holds_lock),
+            web.get("/v1/closed", self.list_closed_keys_from_query),
+            define_post_route("/v1/closed/read", self.list_closed_keys_from_body),
         ]
 
     # Client requests
@@ -68,8 +68,10 @@ class LockHandlers:
     async def acquire(self, request: web.Request) -> web.Response:
         """Acquire a lock for the client, waiting if requested, and respond with the grant."""
         context = self._context
-        body = await read_body_without_query(request, bodies.decode_acquire)
-        operation = operations.acquire(body, context.new_session, context.machine_limits)
+        body = await read_body_rejecting_query(request, bodies.decode_acquire)
+        operation = operations.parse_acquire_request(
+            body, context.new_session, context.machine_limits
+        )
         identity = get_identity(request)
         authorize(identity, "POST /v1/locks/acquire", operation.keys)
         metrics = context.metrics
@@ -80,7 +82,7 @@ class LockHandlers:
                 enforce_rate_limits(
                     self._rates,
                     await context.node.readable_table(),
-                    scope_to_identity(identity, operation),
+                    scope_session_id_to_identity(identity, operation),
                 )
             granted = await context.submit(identity, operation, Granted)
             outcome = "granted"
@@ -93,8 +95,8 @@ class LockHandlers:
 
     async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""
-        report = operations.validate_late_write(
-            await read_body_without_query(request, bodies.decode_late_write)
+        report = operations.validate_stale_write_report(
+            await read_body_rejecting_query(request, bodies.decode_late_write)
         )
         authorize(get_identity(request), "POST /v1/locks/late-write", (report.key,))
         self._context.late_writes.record_report(report)
@@ -106,7 +108,7 @@ class LockHandlers:
         """Release another client's lock on behalf of an operator."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
         operation = operations.force_release(
-            await read_body_without_query(request, bodies.decode_force_release)
+            await read_body_rejecting_query(request, bodies.decode_force_release)
         )
         audit_fields.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
@@ -119,11 +121,11 @@ class LockHandlers:
         audit_fields.update(tokens=list(forced.tokens), floor=forced.floor)
         return build_response(request, views.ForceReleasedView(list(forced.tokens), forced.floor))
 
-    async def resolve_key(self, request: web.Request) -> web.Response:
+    async def reopen_key_or_mark_done(self, request: web.Request) -> web.Response:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
-        operation = operations.resolve(
-            await read_body_without_query(request, bodies.decode_resolve)
+        operation = operations.parse_resolve_request(
+            await read_body_rejecting_query(request, bodies.decode_resolve)
         )
         audit_fields.update(
             operator=operation.operator, reason=operation.reason, tokens=[operation.token]
@@ -146,7 +148,7 @@ class LockHandlers:
             request, queries.parse_locks_query(values), consistency
         )
 
-    async def read_locks(self, request: web.Request) -> web.Response:
+    async def list_locks_from_body(self, request: web.Request) -> web.Response:
         """Respond with the lock or the page of locks selected by the request body."""
         consistency = parse_consistency(request)
         return await self._respond_with_locks(
@@ -154,23 +156,25 @@ class LockHandlers:
         )
 
     async def _respond_with_locks(
-        self, request: web.Request, body: bodies.ReadBody, consistency: queries.Consistency
+        self, request: web.Request, body: bodies.ReadLocksBody, consistency: queries.Consistency
     ) -> web.Response:
         context = self._context
         node, shown_max = context.node, context.limits.waiters_shown_max
-        read = operations.read(body, context.limits.list_limit_max)
+        read = operations.parse_read_locks_request(body, context.limits.list_limit_max)
         identity = get_identity(request)
 
         def state(machine: Machine, key: str) -> views.LockState:
             lock = machine.lock(key, shown_max)
-            return redact_lock_state(identity, views.lock_state(lock, node.session_ref, shown_max))
+            return redact_lock_state(
+                identity, views.build_lock_state_view(lock, node.session_ref, shown_max)
+            )
 
-        if isinstance(read, operations.ReadOne):
+        if isinstance(read, operations.SingleLockQuery):
             key = read.key
             authorize(identity, "GET /v1/locks", (key,))
             return await context.read(request, consistency, lambda machine: state(machine, key))
 
-        def page(machine: Machine, scan: Scan) -> views.LockPage:
+        def page(machine: Machine, scan: KeyPageScan) -> views.LockPage:
             locks: list[views.LockState] = []
             shown = 0
             for key in scan.keys:
@@ -180,10 +184,12 @@ class LockHandlers:
                 shown += len(locks[-1].holders) + len(locks[-1].waiters)
             return views.LockPage(locks, scan.following)
 
-        scan = Scan(IN_USE, get_readable_prefixes(identity, read.prefix), read.after, read.limit)
+        scan = KeyPageScan(
+            IN_USE, get_readable_prefixes(identity, read.prefix), read.after, read.limit
+        )
         return build_response(request, await context.scan(scan, consistency, page))
 
-    async def check_token(self, request: web.Request) -> web.Response:
+    async def check_token_holds_lock(self, request: web.Request) -> web.Response:
         """Respond with whether a fencing token belongs to a current holder of the lock."""
         values = parse_query(request, queries.CHECK_PARAMETERS)
         consistency = queries.parse_consistency(values)
@@ -192,33 +198,36 @@ class LockHandlers:
         return await self._context.read(
             request,
             consistency,
-            lambda machine: views.TokenCheckView(machine.is_current(key, token)),
+            lambda machine: views.TokenCheckView(machine.is_key_held_by_token(key, token)),
         )
 
-    async def list_closed_keys(self, request: web.Request) -> web.Response:
+    async def list_closed_keys_from_query(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the query string."""
         values = parse_query(request, queries.CLOSED_PARAMETERS)
         consistency = queries.parse_consistency(values)
         return await self._respond_with_closed_keys(
-            request, queries.parse_closed_query(values), consistency
+            request, queries.parse_closed_keys_query(values), consistency
         )
 
-    async def read_closed_keys(self, request: web.Request) -> web.Response:
+    async def list_closed_keys_from_body(self, request: web.Request) -> web.Response:
         """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
         consistency = parse_consistency(request)
         body = await read_body(request, bodies.decode_closed)
         return await self._respond_with_closed_keys(request, body, consistency)
 
     async def _respond_with_closed_keys(
-        self, request: web.Request, body: bodies.ClosedReadBody, consistency: queries.Consistency
+        self,
+        request: web.Request,
+        body: bodies.ListClosedKeysBody,
+        consistency: queries.Consistency,
     ) -> web.Response:
         context = self._context
-        read = operations.read_closed(body, context.limits.list_limit_max)
+        read = operations.parse_closed_keys_request(body, context.limits.list_limit_max)
         prefixes = get_readable_prefixes(get_identity(request), read.prefix)
 
-        def page(machine: Machine, scan: Scan) -> views.ClosedPage:
-            closed = [views.closure_view(machine.closure(key)) for key in scan.keys]
+        def page(machine: Machine, scan: KeyPageScan) -> views.ClosedPage:
+            closed = [views.build_closed_key_view(machine.closure(key)) for key in scan.keys]
             return views.ClosedPage(closed, scan.following)
 
-        scan = Scan(closed_key_filter(read.by), prefixes, read.after, read.limit)
+        scan = KeyPageScan(closed_key_filter(read.by), prefixes, read.after, read.limit)
         return build_response(request, await context.scan(scan, consistency, page))

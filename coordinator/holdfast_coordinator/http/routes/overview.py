@@ -14,7 +14,12 @@ import msgspec
 from aiohttp import web
 
 from holdfast.protocol import bodies, operations, queries
-from holdfast.table.top import TopKeys, TopSessions, owner_of, wait_chain
+from holdfast.table.top import (
+    TopKeysSearch,
+    TopSessionsSearch,
+    resolve_session_owner,
+    trace_wait_chain,
+)
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
@@ -74,11 +79,11 @@ class OverviewHandlers:
         consistency = parse_consistency(request)
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_top)
-        read = operations.read_top(body, context.limits.list_limit_max)
+        read = operations.parse_top_locks_request(body, context.limits.list_limit_max)
         prefixes = get_readable_prefixes(identity, read.prefix)
-        scan = TopKeys(read.by, prefixes, read.limit)
+        scan = TopKeysSearch(read.by, prefixes, read.limit)
 
-        def page(machine: Machine, scan: TopKeys) -> TopLocks:
+        def page(machine: Machine, scan: TopKeysSearch) -> TopLocks:
             builder = OverviewBuilder(machine.state, identity, context.node.session_ref)
             late = context.late_writes.find_recent(lambda each: each.key.startswith(prefixes))
             return TopLocks([builder.describe_lock(key) for key in scan.keys], late)
@@ -89,11 +94,11 @@ class OverviewHandlers:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
         consistency = parse_consistency(request)
         identity = get_identity(request)
-        key = operations.explain(await read_body(request, bodies.decode_explain))
+        key = operations.parse_explain_request(await read_body(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
 
         def read_table(machine: Machine) -> WaitChain:
-            links, is_cycle = wait_chain(machine.state, key)
+            links, is_cycle = trace_wait_chain(machine.state, key)
             builder = OverviewBuilder(machine.state, identity, self._context.node.session_ref)
             seen = [
                 builder.describe_chain_link(link)
@@ -109,20 +114,21 @@ class OverviewHandlers:
         consistency = parse_consistency(request)
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_sessions)
-        read = operations.read_sessions(body, context.limits.list_limit_max)
+        read = operations.parse_sessions_request(body, context.limits.list_limit_max)
         get_readable_prefixes(identity, "")
         if read.token is None and read.session_ref is None:
-            scan = TopSessions(_create_owner_prefix_filter(read.owner, identity), read.limit)
+            scan = TopSessionsSearch(_create_owner_prefix_filter(read.owner, identity), read.limit)
             return build_response(
-                request, await context.scan(scan, consistency, self._create_page_builder(identity))
+                request,
+                await context.scan(scan, consistency, self._create_session_page_builder(identity)),
             )
         shown_max = context.limits.waiters_shown_max
         if read.session_ref is not None and read.session_ref not in self._refs:
-            scan = TopSessions(
+            scan = TopSessionsSearch(
                 self._create_session_ref_filter(read.session_ref), 1, SESSION_REFS_PER_STEP
             )
             page = await context.scan(
-                scan, consistency, self._create_page_builder(identity, shown_max)
+                scan, consistency, self._create_session_page_builder(identity, shown_max)
             )
             return build_response(request, page)
 
@@ -137,9 +143,9 @@ class OverviewHandlers:
 
         return await context.read(request, consistency, read_table)
 
-    def _create_page_builder(
+    def _create_session_page_builder(
         self, identity: Identity, shown_max: int = ITEMS_PER_SESSION_MAX
-    ) -> Callable[[Machine, TopSessions], SessionRows]:
+    ) -> Callable[[Machine, TopSessionsSearch], SessionRows]:
         return lambda machine, scan: self._build_session_rows(
             machine, identity, scan.found, shown_max
         )
@@ -178,7 +184,8 @@ class OverviewHandlers:
 
 def _create_owner_prefix_filter(owner: str, identity: Identity) -> Callable[[Session], bool]:
     return lambda session: (
-        (owner_of(session) or "").startswith(owner) and _can_see_session(identity, session)
+        (resolve_session_owner(session) or "").startswith(owner)
+        and _can_see_session(identity, session)
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from holdfast.protocol.history_views import LateWriteView
 from holdfast.table.table import holds_on, remaining_lease_ms
-from holdfast.table.top import find_holders_waiter, owner_of
+from holdfast.table.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ class OverviewBuilder:
         state = self._state
         holds, queue = holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
-        wait = None if hold is None else find_holders_waiter(state, hold)
+        wait = None if hold is None else find_queued_request_of_holder(state, hold)
         first = None if queue is None else next(iter(queue.values()))
         return TopLock(
             key,
@@ -182,7 +182,7 @@ class OverviewBuilder:
         waits = list(filter(self._has_readable_key, (session.waiters or {}).values()))
         return SessionRow(
             self._session_ref(session.id),
-            owner_of(session),
+            resolve_session_owner(session),
             session.ttl_ms,
             remaining_lease_ms(self._state, session),
             [self._describe_hold(each) for each in islice(holds, shown_max)],

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.server_certificates import ServerCertificate
+    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 
 SESSION_ID_BYTES: Final = 16
 """Random bytes in a session id: 128 bits rule out guessing and collisions."""
@@ -301,7 +301,7 @@ async def start_http(
     metrics: Metrics | None = None,
     new_session: Callable[[], str] = new_session_id,
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
-    certificate: ServerCertificate | None = None,
+    certificate: ReloadingServerTlsContext | None = None,
     console: bool = True,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
@@ -333,7 +333,7 @@ async def start_http(
     loop = asyncio.get_running_loop()
     limits, counts = http_limits or HttpLimits(), app[METRICS_APP_KEY]
     connection_limiter = connections.ConnectionLimiter(
-        limits.connections_max, limits.connections_per_peer_max, counts.count_connection_ended
+        limits.connections_max, limits.connections_per_peer_max, counts.count_dropped_connection
     )
     counts.open_connections.set_function(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
-    from holdfast_coordinator.server_certificates import ServerCertificate
+    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 
 log = structlog.get_logger("holdfast.http")
 
@@ -119,7 +119,7 @@ def normalize_peer_address(peername: Any) -> str:
     return str(address)
 
 
-class AcceptedConnection(asyncio.BaseProtocol):
+class SlotHoldingProtocol(asyncio.BaseProtocol):
     """The base protocol of HTTP and Redis connections that occupy a slot in the connection limiter.
 
     A subclass sets `was_established` in `connection_made` and calls `release_slot` in `connection_lost`. If the TLS
@@ -164,7 +164,7 @@ def can_use_fast_path(
     )
 
 
-class HttpConnection(web.RequestHandler, AcceptedConnection):
+class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
     """An aiohttp server connection extended with read and write timeouts and the fast path."""
 
     header_timeout_seconds: float
@@ -302,14 +302,14 @@ class HttpConnection(web.RequestHandler, AcceptedConnection):
     async def start(self) -> None:
         """Serve requests until the connection closes, then limit the time for flushing unsent data."""
         await super().start()
-        self._limit_flush_time()
+        self._start_write_timer_if_unsent()
 
     def force_close(self) -> None:
         """Close the connection, limiting the time for flushing unsent data."""
-        self._limit_flush_time()
+        self._start_write_timer_if_unsent()
         super().force_close()
 
-    def _limit_flush_time(self) -> None:
+    def _start_write_timer_if_unsent(self) -> None:
         """Start the write timeout if the transport still has unsent data.
 
         A closed transport flushes without a time limit. Call this before closing: a TLS transport that was closed twice
@@ -370,8 +370,8 @@ class ConnectionListener:
     """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
 
     _limiter: ConnectionLimiter
-    _protocol_factory: Callable[[], AcceptedConnection]
-    _certificate: ServerCertificate | None
+    _protocol_factory: Callable[[], SlotHoldingProtocol]
+    _certificate: ReloadingServerTlsContext | None
 
     def __post_init__(self) -> None:
         self._sockets: list[socket.socket] = []

@@ -23,13 +23,16 @@ from aiohttp.http_parser import RawRequestMessage
 from holdfast import wire
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
-from holdfast.protocol.calls import Call as Definition
+from holdfast.protocol.calls import WriteCallDefinition as Definition
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import Acquire
 from holdfast.wire import Code
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity
 from holdfast_coordinator.http.auth.authentication import find_identity
-from holdfast_coordinator.http.auth.ownership import restore_client_session_id, scope_to_identity
+from holdfast_coordinator.http.auth.ownership import (
+    restore_client_session_id,
+    scope_session_id_to_identity,
+)
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
@@ -261,7 +264,7 @@ class FastPathRequest(Submission):
         *,
         wants_msgpack: bool,
     ) -> None:
-        super().__init__(scope_to_identity(identity, operation))
+        super().__init__(scope_session_id_to_identity(identity, operation))
         self.is_answered = False
         self._client_operation = operation
         self._fast_path = fast_path
@@ -281,7 +284,7 @@ class FastPathRequest(Submission):
             if self.is_answered:
                 raise
             self.is_answered = True
-            self._finish_request(*self._report_internal_error(error))
+            self._record_and_send_response(*self._log_and_encode_internal_error(error))
 
     @property
     def delivered_outcome(self) -> Outcome | Unknown | None:
@@ -298,8 +301,8 @@ class FastPathRequest(Submission):
         try:
             result = self._encode_outcome(outcome)
         except Exception as error:  # noqa: BLE001 - a bug must fail only this request
-            result = self._report_internal_error(error)
-        self._finish_request(*result)
+            result = self._log_and_encode_internal_error(error)
+        self._record_and_send_response(*result)
 
     def on_disconnect(self) -> None:
         """Abandon the request because the client has disconnected."""
@@ -311,7 +314,7 @@ class FastPathRequest(Submission):
         definition = self._route.definition
         if not isinstance(outcome, definition.success):
             return self._encode_error_response(
-                self._fast_path.context.convert_failure(self._identity, outcome)
+                self._fast_path.context.failed_outcome_to_api_error(self._identity, outcome)
             )
         if self._identity is not UNRESTRICTED_IDENTITY:
             outcome = restore_client_session_id(self._identity, self._client_operation, outcome)
@@ -339,11 +342,11 @@ class FastPathRequest(Submission):
             ),
         )
 
-    def _report_internal_error(self, error: Exception) -> _RequestResult:
+    def _log_and_encode_internal_error(self, error: Exception) -> _RequestResult:
         problem_responses.log_internal_error(error, route=self._route.path, method=hdrs.METH_POST)
         return self._encode_error_response(problem_responses.build_internal_error())
 
-    def _finish_request(self, outcome: str, status: int, response: bytes) -> None:
+    def _record_and_send_response(self, outcome: str, status: int, response: bytes) -> None:
         self._record_completion(outcome, status)
         self._connection.send_response(response)
 

@@ -141,7 +141,7 @@ class Metrics:
         """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeMetricsCollector(node))
 
-    def count_connection_ended(self, reason: str) -> None:
+    def count_dropped_connection(self, reason: str) -> None:
         """Count a client connection that the node rejected or aborted."""
         self._connections_ended.labels(reason).inc()
         if reason in _CONNECTION_LIMIT_NAMES:

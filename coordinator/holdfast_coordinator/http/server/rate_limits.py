@@ -62,7 +62,7 @@ def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire
     if not rates:
         return
     request_id = operation.request_id
-    if request_id is not None and machine.knows_request(operation.session, request_id):
+    if request_id is not None and machine.has_stored_request_id(operation.session, request_id):
         return
     owner = operation.owner
     if owner is None:

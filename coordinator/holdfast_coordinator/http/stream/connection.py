@@ -223,7 +223,9 @@ class StreamConnection:
         submissions: list[_StreamRequest] = []
         room = stream_wire.WINDOW - len(self._pending_requests)
         for entry in entries:
-            operation = self._dispatch_entry(entry, machine, has_room=len(submissions) < room)
+            operation = self._admit_entry_or_control_watch(
+                entry, machine, has_room=len(submissions) < room
+            )
             if operation is None:
                 continue
             # Inlines the constructor, to save a Python call per operation.
@@ -239,7 +241,7 @@ class StreamConnection:
         self._shared.context.node.submit_all(submissions, self._tenant)
         return True
 
-    def _dispatch_entry(
+    def _admit_entry_or_control_watch(
         self, entry: frames.AnyEntry | frames.InvalidEntry, machine: Machine, *, has_room: bool
     ) -> Operation | None:
         """Return the operation to submit for a frame entry, or None if the entry was rejected or controls a watch."""
@@ -250,7 +252,7 @@ class StreamConnection:
             if isinstance(entry, frames.WatchControlEntry):
                 self._handle_watch_entry(entry)
             elif has_room:
-                return self._admit_operation(entry, machine)
+                return self._authorize_and_build_operation(entry, machine)
             else:
                 detail = f"this connection has its maximum of {stream_wire.WINDOW} pending requests; wait for responses"
                 self.queue_error(entry.call, Problem(Code.OVERLOADED, detail))
@@ -258,7 +260,9 @@ class StreamConnection:
             self._reject_entry(entry.call, problem)
         return None
 
-    def _admit_operation(self, entry: frames.AnyOperationEntry, machine: Machine) -> Operation:
+    def _authorize_and_build_operation(
+        self, entry: frames.AnyOperationEntry, machine: Machine
+    ) -> Operation:
         """Authorize, validate and rate-limit a frame entry, and return its lock table operation.
 
         Raises:
@@ -288,7 +292,7 @@ class StreamConnection:
         """Queue the error response for an unsuccessful operation and record its metrics."""
         self._pending_requests.discard(call)
         metrics = self._shared.context.metrics
-        problem = self._shared.context.convert_failure(self._identity, outcome)
+        problem = self._shared.context.failed_outcome_to_api_error(self._identity, outcome)
         self.queue_error(call.number, problem)
         if type(call.operation) is Acquire:
             metrics.observe_acquire(problem.code.value, metrics.now() - call.started_at)
@@ -414,11 +418,11 @@ class StreamConnection:
         """
         sessions = list(self._sessions.items())
         for name, tracked in sessions:
-            if machine.has_ended(tracked.session):
+            if machine.has_session_ended(tracked.session):
                 del self._sessions[name]
                 self.queue_entry(frames.build_session_ended_notice(name))
                 continue
-            tokens = machine.forced_tokens_of(tracked.session)
+            tokens = machine.unacknowledged_forced_tokens(tracked.session)
             if not tracked.forced.issuperset(tokens):
                 self.queue_entry(frames.build_force_release_notice(name, tuple(tokens)))
             self._sessions[name] = _TrackedSession(tracked.session, frozenset(tokens))

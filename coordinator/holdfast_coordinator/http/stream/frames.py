@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, get
 import msgspec
 
 from holdfast.protocol import stream_wire
-from holdfast.protocol.bodies import AttemptBody, refuse_invalid
+from holdfast.protocol.bodies import OnceAttemptBody, raise_validation_problem
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ReleaseOutcome
@@ -84,7 +84,7 @@ class AcquireEntry(RequestEntry, frozen=True, tag=stream_wire.ACQUIRE):
     on_unclean: Literal["grant", "delay", "refuse"] = "grant"
     delay_ms: int | None = None
     require_clean: bool = False
-    attempt: AttemptBody | None = None
+    attempt: OnceAttemptBody | None = None
 
     ttl_ms: ClassVar[None] = None
     """Always None: the stream has no implicit sessions, because their acquires cannot be retried by request id."""
@@ -196,12 +196,12 @@ def decode_frame(data: bytes) -> Sequence[AnyEntry | InvalidEntry]:
     try:
         return _decode_frame(data)
     except msgspec.ValidationError:
-        return [_decode_or_reject_entry(raw) for raw in _split_frame(data)]
+        return [_decode_or_reject_entry(raw) for raw in _split_frame_into_raw_entries(data)]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedFrameError("the frame is not valid msgpack") from error
 
 
-def _split_frame(data: bytes) -> list[msgspec.Raw]:
+def _split_frame_into_raw_entries(data: bytes) -> list[msgspec.Raw]:
     try:
         return _decode_raw(data)
     except msgspec.ValidationError as error:
@@ -235,7 +235,7 @@ def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | InvalidEntry:
         else:
             return entry
     try:
-        refuse_invalid(_replace_index_with_field_name(kind, message))
+        raise_validation_problem(_replace_index_with_field_name(kind, message))
     except Problem as problem:
         return InvalidEntry(call, problem)
 

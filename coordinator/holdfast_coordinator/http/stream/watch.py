@@ -13,7 +13,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.protocol import fields, stream_wire
-from holdfast.protocol.history_views import record_view
+from holdfast.protocol.history_views import build_event_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.watching import events_dropped_problem
 from holdfast.table.event_log import NoLongerKept
@@ -87,7 +87,7 @@ class EventWatch:
         try:
             after = await resolve_start_revision(self._context, self._after)
             first = (await self._context.node.readable_table()).event_log.first_revision
-            self._send_entry((stream_wire.WATCH, self.call, after, first))
+            self._queue_entry_and_reset_heartbeat((stream_wire.WATCH, self.call, after, first))
             self._count_termination(await self._stream_events(after))
         except Problem as problem:
             self._connection.queue_error(self.call, problem)
@@ -115,7 +115,7 @@ class EventWatch:
                         if not await self._send_events(events, after):
                             return "slow_reader"
                         events = []
-                    events.append(record_view(record, keys))
+                    events.append(build_event_view(record, keys))
                     self._credit -= 1
                 after = record.revision
             if not await self._send_events(events, after):
@@ -129,7 +129,7 @@ class EventWatch:
     async def _send_events(self, events: list[Any], revision: int) -> bool:
         """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
         if events or asyncio.get_running_loop().time() >= self._next_heartbeat_at:
-            self._send_entry((stream_wire.EVENTS, self.call, events, revision))
+            self._queue_entry_and_reset_heartbeat((stream_wire.EVENTS, self.call, events, revision))
             if not await self._connection.wait_until_writable():
                 return False
         while self._credit == 0:
@@ -137,7 +137,7 @@ class EventWatch:
             await self._has_credit.wait()
         return True
 
-    def _send_entry(self, entry: Sequence[Any]) -> None:
+    def _queue_entry_and_reset_heartbeat(self, entry: Sequence[Any]) -> None:
         self._connection.queue_entry(entry)
         self._next_heartbeat_at = asyncio.get_running_loop().time() + self._heartbeat_seconds
 

@@ -15,7 +15,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from holdfast.table.event_log import Record
+    from holdfast.table.event_log import EventRecord
     from holdfast_coordinator.node.types import NodePort
 
 EVENT_BATCH_DELAY_SECONDS: Final = 0.005
@@ -73,7 +73,7 @@ class WatcherRegistry:
             finally:
                 self._waiting.pop(woken, None)
 
-    async def read(self, after: int) -> list[Record]:
+    async def read(self, after: int) -> list[EventRecord]:
         """Return the next batch of event records after revision `after`, which may be empty.
 
         Only one packed block is read per event loop iteration. Time 0: another node dies and its 1,000 watchers move

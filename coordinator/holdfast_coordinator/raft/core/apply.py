@@ -61,7 +61,7 @@ class EntryApplier:
                 if waiting_peers:
                     awaited_at.update(waiting_peers)
             elif command[:1] == messages.ENTRY_ADMIT:
-                name, directory = messages.parse_admission(command)
+                name, directory = messages.decode_directory_admission_entry(command)
                 self._admission.on_entry_committed(name, index, directory)
             elif command[:1] == messages.ENTRY_MEMBERS:
                 self._membership.on_entry_committed(index)

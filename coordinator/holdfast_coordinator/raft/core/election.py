@@ -54,7 +54,7 @@ class Election:
     ) -> None:
         self._replica = replica
         self._admission = admission
-        self._announce_leader = announce_leader
+        self._notify_host_of_leader_change = announce_leader
         self._leader_heard_at = float("-inf")
         self._early_election_until = float("-inf")
         """Time until which election timeouts are shortened because the leader disconnected."""
@@ -133,13 +133,13 @@ class Election:
             replica.send(peer, messages.TermNotice(replica.raft.term))
             replica.count_dropped_message("append of an older term")
             return False
-        self._check_one_leader(peer, term)
+        self._check_one_leader_per_term(peer, term)
         self._leader_heard_at = replica.clock()
         self._early_election_until = float("-inf")
         self._pre_vote_term = None
         return True
 
-    def _check_one_leader(self, peer: str, term: int) -> None:
+    def _check_one_leader_per_term(self, peer: str, term: int) -> None:
         raft = self._replica.raft
         known_term, known = self._leader_of_term
         if (term == raft.term and raft.is_leader) or (term == known_term and peer != known):
@@ -150,7 +150,7 @@ class Election:
             )
         self._leader_of_term = term, peer
 
-    def has_leader_lease(self, candidate: str) -> bool:
+    def is_other_leader_active(self, candidate: str) -> bool:
         """Return whether a leader other than `candidate` was active recently.
 
         A follower must have heard from the leader, and a leader from a quorum (D19).
@@ -186,7 +186,7 @@ class Election:
             self.may_start = is_alone
             return
         term = raft.term + 1
-        if self._pre_vote_term == term and self._has_pre_votes(term):
+        if self._pre_vote_term == term and self._has_pre_vote_quorum(term):
             self._pre_vote_term = None
             self.may_start = True
             return
@@ -194,12 +194,12 @@ class Election:
         raft.leader_node = None
         self._pre_vote_term = term
         self._pre_voters = message_filter.VoteTally()
-        self._announce_leader()
+        self._notify_host_of_leader_change()
         _, index, last_term = replica.journal[-1]
         for peer in sorted(replica.connected & replica.voter_set.others):
             replica.send(peer, messages.PreVoteRequest(term, index, last_term))
 
-    def _has_pre_votes(self, term: int) -> bool:
+    def _has_pre_vote_quorum(self, term: int) -> bool:
         return self._replica.voter_set.has_quorum_with(self._pre_voters.names(term))
 
     def request_vote(self, peer: str, message: dict[str, Any]) -> None:
@@ -217,7 +217,7 @@ class Election:
         if vote.term != self._pre_vote_term or vote.term != raft.term + 1 or raft.is_leader:
             return self._replica.count_dropped_message("pre-vote without a question")
         self._pre_voters.add(vote.term, peer)
-        if self._has_pre_votes(vote.term):
+        if self._has_pre_vote_quorum(vote.term):
             raft.election_deadline = 0.0
 
     def on_vote(self, peer: str, vote: messages.Vote) -> None:
@@ -247,7 +247,7 @@ class Election:
         replica = self._replica
         if request.term <= replica.raft.term:
             replica.send(peer, messages.TermNotice(replica.raft.term))
-        elif self.has_leader_lease(peer):
+        elif self.is_other_leader_active(peer):
             replica.count_dropped_message("pre-vote against a live leader")
         elif not self._admission.may_vote(request.term):
             replica.count_dropped_message("vote request to a node that must not vote")
@@ -262,7 +262,7 @@ class Election:
         if request.term < replica.raft.term:
             replica.send(peer, messages.TermNotice(replica.raft.term))
             return replica.count_dropped_message("vote request of an older term")
-        if not request.is_transfer and self.has_leader_lease(peer):
+        if not request.is_transfer and self.is_other_leader_active(peer):
             return replica.count_dropped_message("vote request against a live leader")
         if not self._admission.may_vote(request.term):
             replica.count_dropped_message("vote request to a node that must not vote")

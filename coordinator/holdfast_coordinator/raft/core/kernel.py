@@ -77,7 +77,7 @@ class Kernel:
         self._admission = DirectoryAdmission(replica, book)
         self._transfer = LeadershipTransfer(replica)
         self._membership = Membership(replica, self._admission, self._transfer, book)
-        self._election = Election(replica, self._admission, self._announce_leader)
+        self._election = Election(replica, self._admission, self._notify_host_of_leader_change)
         self._replication = Replication(replica, self._admission, self._transfer, snapshots)
         self._follower = Follower(replica, self._election, self._admission, self._membership)
         self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
@@ -107,11 +107,11 @@ class Kernel:
         replica, config = self._replica, self._replica.config
         replica.raft, replica.port, replica.peers = pysyncobj_adapter.open_raft(
             pysyncobj_adapter.KernelCallbacks(
-                send=self._queue_library_message,
+                send=self._queue_pysyncobj_message,
                 election_timeout=self._election.random_timeout,
                 may_start_election=lambda: self._election.may_start,
                 became_leader=self._on_became_leader,
-                propose=self._propose,
+                propose=self._propose_entries_if_leader,
                 apply_committed=self._applier.apply_committed,
             ),
             node=config.node,
@@ -176,7 +176,7 @@ class Kernel:
         others = self._replica.configuration.names - {self.config.node}
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
-    def has_follower_behind(self, index: int) -> bool:
+    def has_follower_behind_index(self, index: int) -> bool:
         """Return whether a connected follower still needs log entries before `index` from this leader."""
         connected = self._replica.connected
         return any(
@@ -231,7 +231,7 @@ class Kernel:
 
     def peer_connected(self, peer: str) -> None:
         """Register a new connection to a peer; messages on an earlier connection may be lost."""
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         if peer in self._replica.connected:
             self.peer_disconnected(peer)
         self._membership.register_peer(peer)
@@ -245,7 +245,7 @@ class Kernel:
 
     def peer_disconnected(self, peer: str) -> None:
         """Register a closed connection, and discard the messages queued for that peer."""
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         replica = self._replica
         replica.connected.discard(peer)
         self._replication.peer_disconnected(peer)
@@ -269,16 +269,16 @@ class Kernel:
     def receive(self, peer: str, message: messages.Message) -> bool:
         """Handle a validated message from an authenticated peer, and return whether a tick is needed."""
         was_tick_due = self._is_tick_due
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         match message:
             case messages.Append():
                 self._follower.on_append(peer, message)
                 if message.entries and not self._raft.is_leader:
                     self._is_tick_due = was_tick_due
             case messages.Ack():
-                is_current = message.success and message.term == self._raft.term
+                is_key_held_by_token = message.success and message.term == self._raft.term
                 self._replication.on_ack(peer, message)
-                if is_current and message.next_index - 1 <= self._raft.commit_index:
+                if is_key_held_by_token and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
             case messages.VoteRequest():
                 self._election.on_vote_request(peer, message)
@@ -296,14 +296,14 @@ class Kernel:
                 if message.term == self.term:
                     self.transfer_leadership()
             case messages.AdmitDirectoryRequest():
-                self.propose_admission(message.node, message.directory)
+                self.propose_directory_admission(message.node, message.directory)
             case messages.AdmittedDirectories():
                 for name, index, directory in message.admitted:
                     self._admission.on_entry_committed(name, index, directory)
             case messages.MembershipNotice():
                 self._membership.on_membership_notice(message.configuration)
             case messages.MemberChangeRequest():
-                self._membership.on_request(peer, message)
+                self._membership.on_member_change_request(peer, message)
             case messages.MemberChangeResponse():
                 if message.number in self.change_responses:
                     self.change_responses[message.number] = message
@@ -311,7 +311,7 @@ class Kernel:
                 self._installer.on_snapshot(peer, message)
             case messages.SnapshotResponse():
                 self._replication.on_snapshot_response(peer, message)
-        self._announce_leader()
+        self._notify_host_of_leader_change()
         return True
 
     def tick(self) -> None:
@@ -325,13 +325,13 @@ class Kernel:
         if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
             return
         self._library_ticks_at = now + self.config.heartbeat_s
-        self._prepare_library_call()
-        self._announce_leader()
+        self._set_clock_and_mark_tick_due()
+        self._notify_host_of_leader_change()
         self._installer.advance()
         self._election.pre_vote_if_due()
-        self._replication.begin_tick()
+        self._replication.update_commit_notice_due()
         raft.doTick(0)
-        self._announce_leader()
+        self._notify_host_of_leader_change()
         self._transfer.advance()
         self._admission.enable_voting_if_caught_up()
         self._membership.promote_learner_if_ready()
@@ -343,7 +343,7 @@ class Kernel:
         Raises:
             EngineFailure: The sync failed. No vote or acknowledgement is sent.
         """
-        _deliver_by_peer(self._replication.take_appends(), deliver)
+        _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
         self._replication.resume_paused_peers()
         self._journal.sync()
         replica = self._replica
@@ -373,14 +373,14 @@ class Kernel:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
         self._election.postpone()
 
-    def propose_admission(self, node: str, directory: str) -> bool:
+    def propose_directory_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         return self._admission.propose(node, directory)
 
     def change_members(self, *, adds: bool, member: Member) -> None:
         """Append a log entry that adds a learner or removes a member, or raise `AdminRefused`."""
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         self._membership.change(adds=adds, member=member)
 
     def update_member_address(self, member: Member, epoch: int) -> None:
@@ -395,7 +395,7 @@ class Kernel:
         Returns:
             False if this node is not the leader or no other voter is connected.
         """
-        self._prepare_library_call()
+        self._set_clock_and_mark_tick_due()
         return self._transfer.begin()
 
     def compact_log(self, first_index: int) -> None:
@@ -416,13 +416,13 @@ class Kernel:
 
     def close(self) -> None:
         """Close the open snapshot files; the caller closes the journal."""
-        self._replication.cancel_snapshots()
+        self._replication.cancel_snapshot_transfers()
         self._installer.close()
 
     # Callbacks from pysyncobj.
 
-    def _propose(self) -> None:
-        self._announce_leader()
+    def _propose_entries_if_leader(self) -> None:
+        self._notify_host_of_leader_change()
         if self._raft.is_leader:
             self._replication.propose()
         else:
@@ -433,7 +433,7 @@ class Kernel:
         self._replication.on_became_leader()
         self._journal.sync()
 
-    def _queue_library_message(self, peer: str, message: dict[str, Any]) -> None:
+    def _queue_pysyncobj_message(self, peer: str, message: dict[str, Any]) -> None:
         """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
         match message["type"]:
             case "append_entries" if "entries" in message:
@@ -452,17 +452,17 @@ class Kernel:
 
     # Helpers.
 
-    def _prepare_library_call(self) -> None:
+    def _set_clock_and_mark_tick_due(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)
         self._is_tick_due = True
 
-    def _announce_leader(self) -> None:
+    def _notify_host_of_leader_change(self) -> None:
         """Notify the host if the leader or the term has changed since the last call."""
         name, term = self._raft.leader, self._raft.term
         if (name, term) == self._announced_leader:
             return
         previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
-        self._replication.cancel_snapshots()
+        self._replication.cancel_snapshot_transfers()
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1
         self._replica.host.on_leader(name, term)

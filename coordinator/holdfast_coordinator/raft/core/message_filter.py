@@ -80,7 +80,7 @@ def compare_append_with_log(
         return LogMismatch(last + 1)
     if append.prev_index >= first and term_at(log, append.prev_index) != append.prev_term:
         _check_not_committed(append.prev_index, commit_index)
-        return LogMismatch(_first_index_of_term(log, append.prev_index, commit_index))
+        return LogMismatch(_first_uncommitted_index_of_term(log, append.prev_index, commit_index))
     verified = append.prev_index + len(append.entries)
     prev_term = append.prev_term
     for offset, (term, _) in enumerate(append.entries):
@@ -108,7 +108,7 @@ def _check_not_committed(index: int, commit_index: int) -> None:
         )
 
 
-def _first_index_of_term(log: Log, index: int, commit_index: int) -> int:
+def _first_uncommitted_index_of_term(log: Log, index: int, commit_index: int) -> int:
     """Return the first uncommitted index in the term of entry `index`.
 
     The leader retries from there, and so backtracks by a whole term instead of one entry (D22).
@@ -120,7 +120,7 @@ def _first_index_of_term(log: Log, index: int, commit_index: int) -> int:
     return max(index, floor)
 
 
-def next_index_after_reset(ack: Ack, match_index: int, last: int) -> int:
+def next_index_after_rejection(ack: Ack, match_index: int, last: int) -> int:
     """Return the index to resend from after a rejected append: above the match index, and at most `last + 1`."""
     return min(max(ack.next_index, match_index + 1, 2), last + 1)
 

@@ -370,7 +370,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
                 _validate_node_name(fields[0]), _validate_directory_id(fields[1])
             )
         case 13:
-            return _decode_admissions(fields)
+            return _decode_admitted_directories(fields)
         case 10:
             return _decode_snapshot_offer(fields)
         case 11:
@@ -402,7 +402,7 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
         if type(entry_term) is not int or not floor <= entry_term <= term:
             raise MessageError("entry terms must not decrease or exceed the leader's term")
         if command[:1] != ENTRY_APPLICATION or len(command) > entry_bytes_max:
-            check_command(command, entry_bytes_max)
+            validate_log_entry(command, entry_bytes_max)
         entries.append((entry_term, command))
         floor = entry_term
     return Append(term, commit_index, prev_index, prev_term, stamp, tuple(entries))
@@ -426,7 +426,7 @@ def _decode_snapshot_chunk(fields: list[Any]) -> SnapshotChunk:
     return SnapshotChunk(term, stamp, index, offset, fields[4])
 
 
-def _decode_admissions(fields: list[Any]) -> AdmittedDirectories:
+def _decode_admitted_directories(fields: list[Any]) -> AdmittedDirectories:
     if len(fields) != 1 or not isinstance(fields[0], list) or len(fields[0]) > ADMISSIONS_MAX:
         raise MessageError(f"directory admissions must be one list of at most {ADMISSIONS_MAX}")
     admitted = []
@@ -483,12 +483,12 @@ def _validate_directory_id(value: Any) -> str:
     return str(value)
 
 
-def encode_admission_entry(node: str, directory: str) -> bytes:
+def encode_directory_admission_entry(node: str, directory: str) -> bytes:
     """Encode the log entry that admits a new data directory for `node`."""
     return ENTRY_ADMIT + bytes.fromhex(directory) + node.encode()
 
 
-def parse_admission(command: bytes) -> tuple[str, str]:
+def decode_directory_admission_entry(command: bytes) -> tuple[str, str]:
     """Return the node name and directory id of an admission entry, or raise `MessageError`."""
     directory, name = command[1 : 1 + DIRECTORY_BYTES], command[1 + DIRECTORY_BYTES :]
     if len(directory) != DIRECTORY_BYTES or not 0 < len(name) <= NODE_NAME_BYTES_MAX:
@@ -504,12 +504,12 @@ def encode_members_entry(members: Iterable[Member], epoch: int) -> bytes:
     return ENTRY_MEMBERS + configuration.encode_members(members, epoch)
 
 
-def parse_members(index: int, command: bytes) -> Configuration:
+def decode_members_entry(index: int, command: bytes) -> Configuration:
     """Decode the membership entry at log index `index`, or raise `MessageError`."""
     return _decode_configuration(index, command[1:])
 
 
-def check_command(command: bytes, entry_bytes_max: int) -> None:
+def validate_log_entry(command: bytes, entry_bytes_max: int) -> None:
     """Raise `MessageError` for a log entry that is malformed, too large or of a type that pysyncobj would unpickle."""
     if command[:1] == ENTRY_APPLICATION:
         if len(command) > entry_bytes_max + 1:
@@ -517,9 +517,9 @@ def check_command(command: bytes, entry_bytes_max: int) -> None:
                 f"a log entry of {len(command) - 1} bytes is over the limit of {entry_bytes_max}"
             )
     elif command[:1] == ENTRY_ADMIT:
-        parse_admission(command)
+        decode_directory_admission_entry(command)
     elif command[:1] == ENTRY_MEMBERS:
-        parse_members(0, command)
+        decode_members_entry(0, command)
     elif command != ENTRY_NO_OP:
         raise MessageError(f"log entry has the unknown type {command[:1]!r}")
 

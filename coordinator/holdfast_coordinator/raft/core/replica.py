@@ -148,7 +148,7 @@ class Replica:
         heard_at = self.raft.heard_at
         return [name for name, peer in self.peers.items() if heard_at.get(peer, 0.0) > instant]
 
-    def has_entry(self, index: int, term: int) -> bool:
+    def log_matches_up_to(self, index: int, term: int) -> bool:
         """Return whether the local log matches the leader's up to the entry with this index and term."""
         if index <= self.raft.commit_index:
             return True

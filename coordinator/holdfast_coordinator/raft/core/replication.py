@@ -98,7 +98,7 @@ class Replication:
             self._paused.add(peer)
             replica.port.mark_disconnected(peer)
 
-    def take_appends(self) -> list[tuple[str, Append]]:
+    def drain_queued_appends(self) -> list[tuple[str, Append]]:
         """Return and clear the queued appends, and reset each peer's replication budget."""
         appends, self._appends = self._appends, []
         self._append_bytes.clear()
@@ -174,7 +174,7 @@ class Replication:
         if reset:
             self._reset_stamp[peer] = replica.stamp
             matches = raft.match_index[node]
-            next_index[node] = message_filter.next_index_after_reset(ack, matches, last_index)
+            next_index[node] = message_filter.next_index_after_rejection(ack, matches, last_index)
             raft.replicate_soon()
         return None
 
@@ -225,7 +225,7 @@ class Replication:
             replica.send(peer, chunk)
         return None
 
-    def cancel_snapshots(self) -> None:
+    def cancel_snapshot_transfers(self) -> None:
         """Cancel all outgoing snapshot transfers, which are valid for only one leader and term."""
         if self._snapshots is not None:
             self._snapshots.close()
@@ -282,6 +282,6 @@ class Replication:
         by = self._replica.clock() + (0.0 if awaited_at else COMMIT_NOTICE_DELAY_SECONDS)
         self.commit_notice_deadline = min(self.commit_notice_deadline, by)
 
-    def begin_tick(self) -> None:
+    def update_commit_notice_due(self) -> None:
         """Decide whether this tick must send a delayed commit notification."""
         self._is_commit_notice_due = self.commit_notice_deadline <= self._replica.clock()

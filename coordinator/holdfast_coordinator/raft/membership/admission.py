@@ -56,7 +56,7 @@ class DirectoryAdmission:
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
             return False  # an admission counts as a membership change: only one at a time
-        command = messages.encode_admission_entry(node, directory)
+        command = messages.encode_directory_admission_entry(node, directory)
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
         if not any(log[position][0] == command for position in unapplied):
@@ -72,12 +72,12 @@ class DirectoryAdmission:
         registry = self._registry
         if registry is None:
             return
-        name, directory = messages.parse_admission(command)
+        name, directory = messages.decode_directory_admission_entry(command)
         known = registry.known.get(name)
         if name == self._replica.config.node or (known is not None and index <= known.admission):
             return
         registry.pending_replacements[name] = directory
-        self._retire_old_directory(name)
+        self._reset_match_index_and_disconnect(name)
 
     def on_entry_committed(self, name: str, index: int, directory: str) -> None:
         """Start accepting a node's new data directory once its admission is committed, and notify the peers."""
@@ -89,7 +89,7 @@ class DirectoryAdmission:
             del registry.pending_replacements[name]
         if not is_new:
             return
-        self._retire_old_directory(name)
+        self._reset_match_index_and_disconnect(name)
         for peer in sorted(self._replica.connected):
             self._replica.send(peer, messages.AdmittedDirectories(tuple(registry.admissions())))
 
@@ -110,7 +110,7 @@ class DirectoryAdmission:
             if member.admission:
                 self.on_entry_committed(member.name, member.admission, member.directory)
             else:
-                registry.record_founder_directory(member.name, member.directory)
+                registry.record_initial_member_directory(member.name, member.directory)
 
     def enable_voting_if_caught_up(self) -> None:
         """Let this node vote from the next term on, once its log has committed the admission of its data directory."""
@@ -118,7 +118,7 @@ class DirectoryAdmission:
             raft = self._replica.raft
             self._registry.enable_voting_if_caught_up(raft.commit_index, raft.term)
 
-    def _retire_old_directory(self, name: str) -> None:
+    def _reset_match_index_and_disconnect(self, name: str) -> None:
         """Discard the acknowledgements of a node's lost disk, and close its connection."""
         replica = self._replica
         if name in replica.peers:

@@ -21,7 +21,7 @@ log = logging.getLogger("holdfast_coordinator.raft.engine")
 """The engine's logger, whose name operators may filter on."""
 
 
-class DirectoryGate:
+class DirectoryIdPeerPolicy:
     """Handshake check that accepts or refuses a peer by its data directory id.
 
     A refusal is logged once until its reason changes. A disk error stops the engine through `fail`.
@@ -39,7 +39,7 @@ class DirectoryGate:
     def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and log a new refusal."""
         verdict = self._registry.check_peer(peer, theirs)
-        if verdict.code != ACCEPTED and self._is_new_refusal("judge", peer, verdict.code):
+        if verdict.code != ACCEPTED and self._record_refusal_if_new("judge", peer, verdict.code):
             log.warning(
                 "%s refuses %s: %s", self._registry.node, peer, explain_refusal(peer, verdict.code)
             )
@@ -60,10 +60,10 @@ class DirectoryGate:
 
     def on_refused_by_peer(self, peer: str, code: str) -> None:
         """Log that a peer refused this node, unless the same reason was already logged."""
-        if self._is_new_refusal("refused", peer, code):
+        if self._record_refusal_if_new("refused", peer, code):
             log.error("%s refuses this node: %s", peer, explain_refusal(self._registry.node, code))
 
-    def _is_new_refusal(self, direction: str, peer: str, code: str) -> bool:
+    def _record_refusal_if_new(self, direction: str, peer: str, code: str) -> bool:
         before, self._logged_refusals[direction, peer] = (
             self._logged_refusals.get((direction, peer)),
             code,

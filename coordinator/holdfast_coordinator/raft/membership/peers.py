@@ -184,7 +184,7 @@ class PeerRegistry:
         return self.voters <= self.known.keys()
 
     @property
-    def _is_founder_set_final(self) -> bool:
+    def _are_initial_members_final(self) -> bool:
         """Whether the set of initial members is final and no longer follows cluster.yml."""
         return self.is_admitted and not self.founding and self.founders <= self.known.keys()
 
@@ -277,14 +277,14 @@ class PeerRegistry:
         self, peer: str, theirs: HandshakeIdentity, verdict: HandshakeVerdict
     ) -> None:
         """Record a mutually accepted handshake; `verdict` is the peer's decision about this node."""
-        before = self._stored_fields()
+        before = self._to_json_fields()
         own = self.known.get(self.node)
         if verdict.admission > (0 if own is None else own.admission):
-            self._become_admitted(verdict.admission)
+            self._mark_own_directory_admitted(verdict.admission)
         if peer not in self.known:
             self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
         self._finish_bootstrap_if_complete()
-        if self._stored_fields() != before:
+        if self._to_json_fields() != before:
             self._save()
 
     # Updates from the log.
@@ -304,7 +304,7 @@ class PeerRegistry:
                     f"node {name} was replaced: another data directory was admitted in the place of "
                     f"{self._files.path}; this one may be deleted"
                 )
-            self._become_admitted(index)
+            self._mark_own_directory_admitted(index)
         else:
             self.known[name] = RegisteredDirectory(directory, index)
         for refused in (self.refused, self.newcomers):
@@ -313,7 +313,7 @@ class PeerRegistry:
         self._save()
         return True
 
-    def record_founder_directory(self, name: str, directory: str) -> None:
+    def record_initial_member_directory(self, name: str, directory: str) -> None:
         """Record an initial member's data directory id, unless one is already known."""
         if name not in self.known:
             self.known[name] = RegisteredDirectory(directory, 0)
@@ -349,7 +349,7 @@ class PeerRegistry:
         self.known[self.node] = RegisteredDirectory(self.directory, 0)
         self._finish_bootstrap_if_complete()
 
-    def _become_admitted(self, index: int) -> None:
+    def _mark_own_directory_admitted(self, index: int) -> None:
         self.known[self.node] = RegisteredDirectory(self.directory, index)
         self.founding = False
         self._votes_after_term = None
@@ -358,7 +358,7 @@ class PeerRegistry:
         if self.founding and self.is_complete:
             self.founding = False
 
-    def _stored_fields(self) -> dict[str, Any]:
+    def _to_json_fields(self) -> dict[str, Any]:
         fields: dict[str, Any] = {
             "format": FORMAT_VERSION,
             "founding": self.founding,
@@ -368,7 +368,7 @@ class PeerRegistry:
             },
             "votes_above": self._votes_after_term,
         }
-        if self._is_founder_set_final:
+        if self._are_initial_members_final:
             fields["founders"] = sorted(self.founders)
         return (
             fields | {"start": self._restored_state_digest}
@@ -377,7 +377,7 @@ class PeerRegistry:
         )
 
     def _save(self) -> None:
-        line = json.dumps(self._stored_fields(), sort_keys=True).encode()
+        line = json.dumps(self._to_json_fields(), sort_keys=True).encode()
         try:
             replace_file(self._files, PEERS_FILE_NAME, b"%s %08x\n" % (line, crc32c(line)))
         except OSError as error:
@@ -411,7 +411,7 @@ class PeerRegistry:
         own = self.known.get(self.node)
         if own is not None and own.admission == 0 and not self.founding:
             self.founders = self.voters = self.members = frozenset(self.known)
-        if self._is_founder_set_final:
+        if self._are_initial_members_final:
             self._save()
 
 

@@ -105,23 +105,23 @@ class Membership:
         self._history = [snapshot or self._founders]
         for command, index, _ in entries:
             if command[:1] == messages.ENTRY_MEMBERS and index > self._history[-1].index:
-                self._history.append(messages.parse_members(index, command))
+                self._history.append(messages.decode_members_entry(index, command))
         for configuration in self._history:
             self._admission.record_member_directories(configuration)
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
 
     def on_snapshot_installed(self, snapshot: Configuration | None) -> None:
         """Reset the membership to that of a snapshot installed from the leader."""
         self._history = [snapshot or self._founders]
         self._admission.record_member_directories(self._history[0])
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
 
     def on_entry_appended(self, index: int, command: bytes) -> None:
         """Activate a newly appended membership entry, and announce it to the connected peers."""
-        configuration = messages.parse_members(index, command)
+        configuration = messages.decode_members_entry(index, command)
         self._history.append(configuration)
         self._admission.record_member_directories(configuration)
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
         for peer in sorted(self._replica.connected):
             self._replica.send(peer, messages.MembershipNotice(configuration))
 
@@ -131,14 +131,14 @@ class Membership:
             return
         while self._history[-1].index > last_index:
             self._history.pop()
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
 
     def on_entry_committed(self, index: int) -> None:
         """Drop the memberships that a committed entry supersedes, and disconnect removed nodes."""
         history = self._history
         while len(history) > 1 and history[1].index <= index:
             del history[0]
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
         replica = self._replica
         if history[-1].index == index and replica.config.node not in history[-1].names:
             # This node was removed. Its peers now refuse it, and its clients must fail over to another node.
@@ -154,20 +154,20 @@ class Membership:
         """Register a peer that passed the handshake, if pysyncobj does not know it yet."""
         if peer not in self._replica.peers:
             self._replica.register_peers([peer])
-            self._activate_configuration()
+            self._update_voters_and_allowed_peers()
 
     def peer_connected(self, peer: str) -> None:
         """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
-        newest = self._newest_configuration
+        newest = self._newest_local_or_peer_configuration
         if newest.index > 0:
             self._replica.send(peer, messages.MembershipNotice(newest))
 
     def on_membership_notice(self, configuration: Configuration) -> None:
         """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
-        if configuration.index > self._newest_configuration.index:
+        if configuration.index > self._newest_local_or_peer_configuration.index:
             self._peer_configuration = configuration
             self._admission.record_member_directories(configuration)
-            self._activate_configuration()
+            self._update_voters_and_allowed_peers()
 
     def update_member_address(self, member: Member, epoch: int) -> None:
         """Update a member's addresses from revision `epoch` of cluster.yml."""
@@ -176,11 +176,11 @@ class Membership:
             member, http=member.http or (known.http if known else "")
         )
         self._epoch = max(self._epoch, epoch)
-        self._activate_configuration()
+        self._update_voters_and_allowed_peers()
 
     # Changes, on the leader.
 
-    def on_request(self, peer: str, request: messages.MemberChangeRequest) -> None:
+    def on_member_change_request(self, peer: str, request: messages.MemberChangeRequest) -> None:
         """Execute a membership change that another node forwarded, and send the response."""
         try:
             self.change(adds=request.adds, member=request.member)
@@ -318,7 +318,7 @@ class Membership:
     # Helpers.
 
     @property
-    def _newest_configuration(self) -> Configuration:
+    def _newest_local_or_peer_configuration(self) -> Configuration:
         """The newest membership known from the local log or from a peer."""
         newest = self._history[-1]
         return (
@@ -349,7 +349,7 @@ class Membership:
         command = messages.encode_members_entry(members, self._epoch)
         self.on_entry_appended(self._replica.append(command), command)
 
-    def _activate_configuration(self) -> None:
+    def _update_voters_and_allowed_peers(self) -> None:
         """Take the voters from the latest membership, and the allowed peers from every membership that may still apply."""
         replica, configuration = self._replica, self._history[-1]
         node = replica.config.node
@@ -359,7 +359,7 @@ class Membership:
         if members != self.members:
             self.members = members
         contacts: dict[str, Member] = {}
-        for each in (*self._history, self._newest_configuration):
+        for each in (*self._history, self._newest_local_or_peer_configuration):
             contacts |= {member.name: member for member in self._resolve_addresses(each)}
         if self._registry is not None:
             self._registry.voters = configuration.voters

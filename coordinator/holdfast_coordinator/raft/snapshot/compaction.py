@@ -120,7 +120,7 @@ def trim_journal(kernel: Kernel, journal: Any, index: int, config: CompactionCon
         len(journal) > JOURNAL_GROWTH_FACTOR_MAX * config.after_entries
         or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * config.after_bytes
     )
-    if is_large or not kernel.has_follower_behind(start):
+    if is_large or not kernel.has_follower_behind_index(start):
         kernel.compact_log(start)
 
 
@@ -210,7 +210,7 @@ class Compactor:
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
                 self._process.kill()
-            self._record_failure(job, error)
+            self._clean_up_failed_snapshot(job, error)
             return None
         if self._stopped.is_set():
             return None
@@ -222,7 +222,7 @@ class Compactor:
             # From here on, a disk error stops the node.
             self._store.commit_temporary(job.output, info)
         except SnapshotFileError as error:
-            self._record_failure(job, error)
+            self._clean_up_failed_snapshot(job, error)
             return None
         trim_journal(self._kernel, self._journal, info.index, self._config)
         self._store.remove_older_snapshots()
@@ -240,7 +240,7 @@ class Compactor:
         log.info("snapshot_taken", extra=log_fields)
         return info
 
-    def _record_failure(self, job: SnapshotJob, error: Exception) -> None:
+    def _clean_up_failed_snapshot(self, job: SnapshotJob, error: Exception) -> None:
         if self._stopped.is_set():
             return
         self._store.remove(job.output)

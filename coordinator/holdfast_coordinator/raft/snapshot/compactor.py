@@ -32,7 +32,7 @@ from holdfast_coordinator.raft.core.messages import (
     ENTRY_MEMBERS,
     ENTRY_NO_OP,
     MessageError,
-    parse_members,
+    decode_members_entry,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.membership.configuration import (
@@ -46,7 +46,10 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     write_snapshot,
 )
 from holdfast_coordinator.raft.storage.disk import OsDirectory
-from holdfast_coordinator.raft.storage.journal_reader import EntriesUnavailable, read_committed
+from holdfast_coordinator.raft.storage.journal_reader import (
+    EntriesUnavailable,
+    read_committed_entries,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -124,7 +127,7 @@ def compact(
             split_snapshot_payload(store.load(job.base)[1]) if job.base else (None, None)
         )
         state = new_replayer(job.parameters, payload)
-        entries = read_committed(
+        entries = read_committed_entries(
             files,
             bytes.fromhex(job.directory_id),
             # Without a snapshot, `base` is 0 and the replay starts at entry 1.
@@ -136,7 +139,7 @@ def compact(
             if command[:1] == ENTRY_APPLICATION:
                 state.apply(index, term, command[1:])
             elif command[:1] == ENTRY_MEMBERS:
-                members = parse_members(index, command)
+                members = decode_members_entry(index, command)
             elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
                 raise EntriesUnavailable(f"log entry {index} is of an unknown type")
         return write_snapshot(

@@ -96,7 +96,7 @@ class SnapshotInstaller:
         term, receiver = replica.raft.term, self._receiver
         if receiver is None:
             return replica.count_dropped_message("snapshot where none is kept")
-        if isinstance(message, SnapshotOffer) and replica.has_entry(
+        if isinstance(message, SnapshotOffer) and replica.log_matches_up_to(
             message.index, message.last_term
         ):
             # Installing this snapshot would discard later entries that were already acknowledged (D10).
@@ -145,7 +145,7 @@ class SnapshotInstaller:
         if installation is None:
             return
         info = installation.snapshot.info
-        if replica.has_entry(info.index, info.term):
+        if replica.log_matches_up_to(info.index, info.term):
             # Another leader had the entries, and sent them meanwhile (D10).
             return self._abandon_installation()
         try:

@@ -64,7 +64,7 @@ class SnapshotInfo:
     digest: bytes
 
 
-def describe_snapshot(index: int, term: int, payload: bytes) -> SnapshotInfo:
+def compute_snapshot_info(index: int, term: int, payload: bytes) -> SnapshotInfo:
     """Compute the `SnapshotInfo` of a snapshot payload."""
     return SnapshotInfo(index, term, len(payload), hashlib.sha256(payload).digest())
 
@@ -147,7 +147,7 @@ class ReadableFile(Protocol):
         """Read up to `length` bytes at `offset`."""
 
 
-def check_file(file: ReadableFile) -> SnapshotHeader:
+def verify_snapshot_file(file: ReadableFile) -> SnapshotHeader:
     """Verify a snapshot file's size and checksums and return its header, or raise `SnapshotFileError`."""
     header = decode_header(file.read(0, HEADER_BYTES))
     size = HEADER_BYTES + header.info.length
@@ -165,7 +165,7 @@ def check_file(file: ReadableFile) -> SnapshotHeader:
     return header
 
 
-def inspect(path: Path) -> tuple[SnapshotHeader, bytes]:
+def read_verified_snapshot(path: Path) -> tuple[SnapshotHeader, bytes]:
     """Verify the snapshot file at `path`, without changing it, and return its header and payload.
 
     Raises:
@@ -173,7 +173,7 @@ def inspect(path: Path) -> tuple[SnapshotHeader, bytes]:
         OSError: The file cannot be read.
     """
     file = _ReadOnlyFile(path)
-    header = check_file(file)
+    header = verify_snapshot_file(file)
     return header, file.read(HEADER_BYTES, header.info.length)
 
 
@@ -284,7 +284,7 @@ class SnapshotStore:
         """
         try:
             with closing(self._files.open(file_name(index))) as file:
-                header = check_file(file)
+                header = verify_snapshot_file(file)
                 payload = file.read(HEADER_BYTES, header.info.length)
         except OSError as error:
             raise SnapshotError(f"{self.path(index)} cannot be read: {error}") from error
@@ -391,12 +391,12 @@ def write_snapshot(
         SnapshotFileError: The file read back is invalid.
         OSError: A disk operation failed.
     """
-    info = describe_snapshot(index, term, payload)
+    info = compute_snapshot_info(index, term, payload)
     writer = SnapshotWriter(files, name, SnapshotHeader(info, cluster, installed=False))
     writer.write_all(payload)
     writer.finish()
     with closing(files.open(name)) as file:
-        check_file(file)
+        verify_snapshot_file(file)
     return info
 
 

@@ -7,7 +7,7 @@ is rejected before anything in it changes. The journal keeps its files beside th
 * `identity.json`: format, cluster, node and a random directory id; written once.
 * `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
   so two starts never share a number. A file without a checksum was written by an operator.
-* `limits`: a digest of the limits under which the log was applied (`check_limits`).
+* `limits`: a digest of the limits under which the log was applied (`verify_or_store_limits`).
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def write_identity(files: Directory, *, cluster: str, node: str, identity: str) 
     replace_file(files, IDENTITY_FILE, (json.dumps(fields, indent=2) + "\n").encode())
 
 
-def check_limits(files: Directory, digest: bytes) -> None:
+def verify_or_store_limits(files: Directory, digest: bytes) -> None:
     """Verify that the configured limits match those stored in the directory, storing them on first use.
 
     Time 0: a node grants the third hold under a quota of three. Time 1: it restarts with a quota of two, replays its

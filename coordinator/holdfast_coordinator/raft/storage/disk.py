@@ -184,7 +184,7 @@ class OsDirectory:
             raise
         if size > LARGE_FILE_BYTES:
             threading.Thread(
-                target=_free_space_gradually, args=(descriptor, size), daemon=True
+                target=_truncate_in_steps_and_close, args=(descriptor, size), daemon=True
             ).start()
         else:
             os.close(descriptor)
@@ -278,7 +278,7 @@ class OsFile:
         os.close(self._descriptor)
 
 
-def _free_space_gradually(descriptor: int, size: int) -> None:
+def _truncate_in_steps_and_close(descriptor: int, size: int) -> None:
     """Truncate an unlinked file in small steps, then close it.
 
     A sync of any other file waits until the file system has recorded all freed space, which takes tens of milliseconds

@@ -231,7 +231,7 @@ class Journal(list[Entry]):
         if (
             self._next_group == self._group_at_timer
             and not self._is_dirty()
-            and not self._is_sealed()
+            and not self._ends_with_commit_marker()
         ):
             self._write()
         self._group_at_timer = self._next_group
@@ -243,7 +243,7 @@ class Journal(list[Entry]):
         try:
             if self._failure is None:
                 self.sync()
-                if not self._is_sealed():
+                if not self._ends_with_commit_marker():
                     self._write()
         finally:
             self._failure = self._failure or "the journal is closed"
@@ -279,8 +279,8 @@ class Journal(list[Entry]):
             if (self._term, self._vote) != self._vote_on_disk:
                 self._write_vote()
             has_changes = self.durable_index < self._next_index - 1 or self._is_log_dirty()
-            if has_changes or not self._is_sealed():
-                self._write_group()
+            if has_changes or not self._ends_with_commit_marker():
+                self._write_unsynced_log_changes()
             if len(self._segment_starts) > 1:
                 self._remove_unused_segments()
         except BaseException as error:
@@ -311,7 +311,7 @@ class Journal(list[Entry]):
             or self._was_cleared
         )
 
-    def _is_sealed(self) -> bool:
+    def _ends_with_commit_marker(self) -> bool:
         """Return whether the journal ends in a seal: an empty group that stores the current commit index."""
         return self._sealed and self.getRaftCommitIndex() == self._disk_commit_index
 
@@ -320,12 +320,12 @@ class Journal(list[Entry]):
         return self[0][1] if self else self._next_index
 
     def _write_vote(self) -> None:
-        self._votes.write(
+        self._opened_vote_file.write(
             self._term, self._vote, segment=self._segment_number, group=self._next_group - 1
         )
         self._vote_on_disk = self._term, self._vote
 
-    def _write_group(self) -> None:
+    def _write_unsynced_log_changes(self) -> None:
         """Append all unsynced log changes as one group, with one write and one fdatasync."""
         first = self[0][1] if self else self._next_index  # `_first_index`, inlined
         # Entries deleted before reaching the disk leave a gap, and a cleared log has no end to continue from.
@@ -340,13 +340,13 @@ class Journal(list[Entry]):
         if end > self._reserved_bytes:
             steps = -(-end // self._reserve_bytes)
             self._reserved_bytes = steps * self._reserve_bytes
-            self._segment.reserve(self._reserved_bytes)
-            self._segment.sync()  # persist the size first, so that any other size reveals truncation
+            self._current_segment_file.reserve(self._reserved_bytes)
+            self._current_segment_file.sync()  # persist the size first, so that any other size reveals truncation
         if end > self._written_bytes:
             self._written_bytes = min(end + ZERO_FILL_AHEAD_BYTES, self._reserved_bytes)
             data = data.ljust(self._written_bytes - self._offset, b"\0")
         segment = self._file
-        assert segment is not None  # noqa: S101 - `_segment`, inlined to save a call per entry
+        assert segment is not None  # noqa: S101 - `_current_segment_file`, inlined to save a call per entry
         segment.write(self._offset, data)
         segment.sync()
         is_seal = not entries and (self._disk_first_index, self._disk_next_index) == (
@@ -356,7 +356,7 @@ class Journal(list[Entry]):
         self._disk_first_index, self._disk_next_index = first, self._next_index
         self._disk_commit_index = header.commit_index
         if self._segment_starts[-1][1] > keep_to + 1:
-            self._lower_segment_starts(keep_to)
+            self._clamp_segment_start_indexes(keep_to)
         self._sealed = is_seal and not reset
         self._offset, self._chain_crc, self._next_group = end, chain, self._next_group + 1
         self._was_cleared = False
@@ -366,9 +366,9 @@ class Journal(list[Entry]):
         """Update the record of what is on disk after replaying a group whose entries end before `following`."""
         self._disk_first_index, self._disk_next_index = header.first_index, following
         self._disk_commit_index = header.commit_index
-        self._lower_segment_starts(header.keep_to)
+        self._clamp_segment_start_indexes(header.keep_to)
 
-    def _lower_segment_starts(self, keep_to: int) -> None:
+    def _clamp_segment_start_indexes(self, keep_to: int) -> None:
         """Lower the segments' recorded start indexes after the entries above `keep_to` were deleted."""
         for position in range(len(self._segment_starts) - 1, -1, -1):
             number, start = self._segment_starts[position]
@@ -409,12 +409,12 @@ class Journal(list[Entry]):
     # -- opening -------------------------------------------------------------------------------
 
     @property
-    def _segment(self) -> File:
+    def _current_segment_file(self) -> File:
         assert self._file is not None  # noqa: S101 - open until _destroy, after which changes raise
         return self._file
 
     @property
-    def _votes(self) -> VoteFile:
+    def _opened_vote_file(self) -> VoteFile:
         assert self._vote_file is not None  # noqa: S101 - open until _destroy, after which changes raise
         return self._vote_file
 
@@ -430,7 +430,7 @@ class Journal(list[Entry]):
         self._vote_file = VoteFile.open(self._files, self._directory_id)
         self._term, self._vote = self._vote_on_disk = self._vote_file.term, self._vote_file.vote
         first, last = (numbers[0], numbers[-1]) if numbers else (1, 0)
-        expected = list(range(first, max(last, self._votes.segment) + 1))
+        expected = list(range(first, max(last, self._opened_vote_file.segment) + 1))
         if missing := sorted(set(expected) - set(numbers)):
             self._raise_corruption(
                 _segment_name(missing[0]), 0, "this segment of the journal is missing"
@@ -448,9 +448,11 @@ class Journal(list[Entry]):
         # durable, because each was synced before the next began. The trailing zeros are rewritten for the same reason,
         # which also erases a torn tail before its space is reused.
         position, group = self._last_group
-        self._segment.write(position, group.ljust(self._reserved_bytes - position, b"\0"))
+        self._current_segment_file.write(
+            position, group.ljust(self._reserved_bytes - position, b"\0")
+        )
         self._written_bytes = self._reserved_bytes
-        self._segment.sync()
+        self._current_segment_file.sync()
         self._files.sync()
 
     def _replay(self, numbers: list[int]) -> None:
@@ -468,8 +470,8 @@ class Journal(list[Entry]):
         if replay.first > last.first_index > 0:
             problem = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
             self._raise_corruption(name, 0, problem)
-        if self._next_group <= self._votes.group:
-            problem = f"the journal ends here, but record group {self._votes.group} was once on disk: data has been lost"
+        if self._next_group <= self._opened_vote_file.group:
+            problem = f"the journal ends here, but record group {self._opened_vote_file.group} was once on disk: data has been lost"
             self._raise_corruption(_segment_name(numbers[-1]), self._offset, problem)
         self._next_index = self._disk_next_index
         if last.first_index:
@@ -537,7 +539,9 @@ class Journal(list[Entry]):
                 damage.offset,
                 f"{damage.problem}, and a later segment follows, so synced data is corrupt",
             )
-        after = segments.find_later_group(data, self._offset, self._next_group, self._directory_id)
+        after = segments.find_next_valid_group_offset(
+            data, self._offset, self._next_group, self._directory_id
+        )
         if after is not None:
             problem = f"{damage.problem}, but valid entries follow at offset {after}, so synced data is corrupt"
             self._raise_corruption(name, damage.offset, problem)

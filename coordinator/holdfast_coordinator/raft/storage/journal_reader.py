@@ -29,7 +29,7 @@ class EntriesUnavailable(Exception):
     """The requested log entries cannot be read from the journal files."""
 
 
-def read_committed(
+def read_committed_entries(
     files: Directory, directory_id: bytes, *, after: int, through: int, through_term: int
 ) -> list[Entry]:
     """Read the committed log entries from `after + 1` to `through`, inclusive.
@@ -80,7 +80,7 @@ def _find_needed_segments(files: Directory, directory_id: bytes, after: int) -> 
         try:
             header = segments.decode_segment_header(head, directory_id)
         except segments.SegmentError:
-            continue  # `read_committed` reports the error
+            continue  # `read_committed_entries` reports the error
         if 0 < header.first_index <= after + 1:
             break
     return needed

@@ -64,7 +64,7 @@ def seed_data_directories(
         EngineFailure: A directory is in use, not empty or not writable.
     """
     seed = replace(seed, index=max(seed.index, START_INDEX_MIN))
-    info = snapshots.describe_snapshot(seed.index, seed.term, seed.payload)
+    info = snapshots.compute_snapshot_info(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
         opened: dict[str, Directory] = {}
         for node, path in directories.items():

@@ -44,7 +44,7 @@ class JournalContents:
     entries: tuple[Entry, ...]
 
 
-def inspect_journal(path: Path) -> JournalContents:
+def read_verified_journal(path: Path) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
     try:
         identity = json.loads((path / datadir.IDENTITY_FILE).read_bytes())
@@ -52,7 +52,7 @@ def inspect_journal(path: Path) -> JournalContents:
         boots = datadir.parse_boot_counter((path / datadir.BOOT_COUNTER_FILE).read_bytes())
         if boots is None:
             raise ValueError("the boot counter file is damaged")
-        files = _CopiedDirectory(path)
+        files = _InMemoryDirectoryCopy(path)
     except FileNotFoundError as error:
         raise JournalError(
             f"{path} is not the data directory of a node: {error.filename} is missing"
@@ -82,23 +82,23 @@ def inspect_journal(path: Path) -> JournalContents:
     )
 
 
-class _CopiedDirectory:
+class _InMemoryDirectoryCopy:
     """An in-memory copy of the journal's files that implements `disk.Directory`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.files: dict[str, _CopiedFile] = {}
+        self.files: dict[str, _InMemoryFileCopy] = {}
         # Copy the vote file first: it names the newest segment, which is then certain to be copied too.
         names = sorted((each.name for each in path.iterdir()), key=lambda name: name != VOTE_FILE)
         for name in names:
             if name == VOTE_FILE or parse_segment_number(name):
-                self.files[name] = _CopiedFile(name, (path / name).read_bytes())
+                self.files[name] = _InMemoryFileCopy(name, (path / name).read_bytes())
 
     def names(self) -> list[str]:
         return sorted(self.files)
 
     def create(self, name: str) -> File:
-        self.files[name] = _CopiedFile(name, b"")
+        self.files[name] = _InMemoryFileCopy(name, b"")
         return self.files[name]
 
     def open(self, name: str) -> File:
@@ -115,7 +115,7 @@ class _CopiedDirectory:
     def close(self) -> None: ...
 
 
-class _CopiedFile:
+class _InMemoryFileCopy:
     """An in-memory copy of one file that implements `disk.File`."""
 
     def __init__(self, name: str, data: bytes) -> None:

@@ -238,7 +238,7 @@ class Cluster:
     def run_for(self, seconds: float) -> None:
         """Run the cluster for `seconds` of virtual time."""
         end = self.clock.now + seconds
-        while (at := self._next_event()) is not None and at <= end:
+        while (at := self._next_event_time()) is not None and at <= end:
             self.clock.now = max(self.clock.now, at)
             self.step()
         self.clock.now = end
@@ -247,7 +247,7 @@ class Cluster:
         """Run the cluster until `condition` is true, or raise AssertionError after `within` virtual seconds."""
         end = self.clock.now + within
         while not condition():
-            at = self._next_event()
+            at = self._next_event_time()
             if at is None or at > end:
                 raise AssertionError(f"condition not met within {within} s of virtual time")
             self.clock.now = max(self.clock.now, at)
@@ -261,7 +261,9 @@ class Cluster:
             if node is None:
                 continue
             received = [
-                self._receive(node, sender, name, now) for sender in self.names if sender != name
+                self._deliver_due_messages(node, sender, name, now)
+                for sender in self.names
+                if sender != name
             ]
             deadline = node.next_deadline()
             if any(received) or (deadline is not None and deadline < now):
@@ -275,7 +277,7 @@ class Cluster:
 
     # Helpers.
 
-    def _next_event(self) -> float | None:
+    def _next_event_time(self) -> float | None:
         times = [
             link[0][0]
             for pair, link in self._links.items()
@@ -288,7 +290,9 @@ class Cluster:
                 times.append(deadline + 1e-6)
         return max(min(times), self.clock.now) if times else None
 
-    def _receive(self, node: ClusterNode, sender: str, receiver: str, now: float) -> bool:
+    def _deliver_due_messages(
+        self, node: ClusterNode, sender: str, receiver: str, now: float
+    ) -> bool:
         link = self._links.get((sender, receiver))
         if not link or (sender, receiver) in self._held:
             return False

@@ -5,7 +5,7 @@ until the matching `sync`. Any subset of the volatile effects can survive a powe
 A failed sync drops its data, as on Linux, and the next sync succeeds without that data.
 
 `MemoryDisk.before` is called before every operation. It may raise OSError to inject a fault, or another exception to
-end the run there. `after_kill` and `after_power_cut` return the disk as the next process would find it.
+end the run there. `copy_after_process_kill` and `copy_after_power_cut` return the disk as the next process would find it.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class _FileSystemState:
             {inode: bytearray(data) for inode, data in self.bytes.items()},
         )
 
-    def apply_effect(self, effect: Effect) -> None:
+    def apply_change(self, effect: Effect) -> None:
         match effect:
             case Write():
                 inode, offset, data = effect
@@ -122,23 +122,25 @@ class MemoryDisk:
 
     # Crashes.
 
-    def after_kill(self) -> MemoryDisk:
+    def copy_after_process_kill(self) -> MemoryDisk:
         """Return a copy of the disk after a process kill: unsynced changes remain visible and volatile."""
         disk = MemoryDisk()
         disk._seen, disk._safe = self._seen.copy(), self._safe.copy()
         disk.unsynced, disk._inodes = list(self.unsynced), self._inodes
         return disk
 
-    def after_power_cut(self, survivors: Iterable[Effect] = ()) -> MemoryDisk:
+    def copy_after_power_cut(self, survivors: Iterable[Effect] = ()) -> MemoryDisk:
         """Return a copy of the disk with only the synced data and the unsynced changes in `survivors`."""
         disk = MemoryDisk()
         disk._safe, disk._inodes = self._safe.copy(), self._inodes
         for effect in survivors:
-            disk._safe.apply_effect(effect)
+            disk._safe.apply_change(effect)
         disk._seen = disk._safe.copy()
         return disk
 
-    def power_cuts(self, *, effects_max: int = 6, stride: int = 1) -> Iterator[MemoryDisk]:
+    def possible_power_cut_states(
+        self, *, effects_max: int = 6, stride: int = 1
+    ) -> Iterator[MemoryDisk]:
         """Yield the disk states that a power cut could leave.
 
         These are all subsets of the unsynced effects, and each write torn at every `stride`-th byte. A torn write keeps
@@ -153,13 +155,15 @@ class MemoryDisk:
                 f"cannot enumerate {len(effects)} unsynced changes; the limit is {effects_max}"
             )
         for chosen in itertools.product((False, True), repeat=len(effects)):
-            yield self.after_power_cut(itertools.compress(effects, chosen))
+            yield self.copy_after_power_cut(itertools.compress(effects, chosen))
         for position, effect in enumerate(effects):
             if not isinstance(effect, Write):
                 continue
             for torn in _generate_torn_writes(effect, stride):
-                yield self.after_power_cut([torn])
-                yield self.after_power_cut([*effects[:position], torn, *effects[position + 1 :]])
+                yield self.copy_after_power_cut([torn])
+                yield self.copy_after_power_cut(
+                    [*effects[:position], torn, *effects[position + 1 :]]
+                )
 
     # Direct access for tests.
 
@@ -182,9 +186,9 @@ class MemoryDisk:
         if self.before is not None:
             self.before(DiskOperation(call, name))
 
-    def record_effect(self, effect: Effect) -> None:
+    def apply_unsynced_change(self, effect: Effect) -> None:
         """Apply a change to the cache and record it as unsynced."""
-        self._seen.apply_effect(effect)
+        self._seen.apply_change(effect)
         self.unsynced.append(effect)
 
     def new_inode(self) -> int:
@@ -192,7 +196,9 @@ class MemoryDisk:
         self._inodes += 1
         return self._inodes
 
-    def flush_effects(self, synced: int | Path | None = None, *, is_lost: bool = False) -> None:
+    def persist_or_drop_changes(
+        self, synced: int | Path | None = None, *, is_lost: bool = False
+    ) -> None:
         """Make the unsynced changes of one inode or directory durable, or discard them if `is_lost`.
 
         With `synced=None`, all changes are affected. The first field of each effect is its inode or directory.
@@ -202,7 +208,7 @@ class MemoryDisk:
             if synced is not None and effect[0] != synced:
                 left.append(effect)
             elif not is_lost:
-                self._safe.apply_effect(effect)
+                self._safe.apply_change(effect)
         self.unsynced = left
 
 
@@ -232,7 +238,7 @@ class MemoryDirectory:
         """Create an empty file, replacing any file with that name."""
         self._disk.step("create", name)
         inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
-        self._disk.record_effect(Link(self.path, name, inode))
+        self._disk.apply_unsynced_change(Link(self.path, name, inode))
         return MemoryFile(self._disk, name, inode)
 
     def open(self, name: str) -> MemoryFile:
@@ -244,17 +250,17 @@ class MemoryDirectory:
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file with the new name."""
         self._disk.step("rename", new)
-        self._disk.record_effect(Link(self.path, new, self._names[old], old))
+        self._disk.apply_unsynced_change(Link(self.path, new, self._names[old], old))
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
         self._disk.step("remove", name)
-        self._disk.record_effect(Unlink(self.path, name))
+        self._disk.apply_unsynced_change(Unlink(self.path, name))
 
     def sync(self) -> None:
         """Make the directory's file names durable."""
         self._disk.step("sync directory", "")
-        self._disk.flush_effects(self.path)
+        self._disk.persist_or_drop_changes(self.path)
 
     def lock(self, name: str, holder: str) -> None:
         """Take the named lock file, or raise if it is already held."""
@@ -293,22 +299,22 @@ class MemoryFile:
     def write(self, offset: int, data: bytes) -> None:
         """Write `data` to the file at `offset`, without syncing."""
         self._disk.step("write", self.name)
-        self._disk.record_effect(Write(self._inode, offset, bytes(data)))
+        self._disk.apply_unsynced_change(Write(self._inode, offset, bytes(data)))
 
     def reserve(self, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes."""
         if len(self._bytes) < size:
             self._disk.step("reserve", self.name)
-            self._disk.record_effect(Resize(self._inode, size))
+            self._disk.apply_unsynced_change(Resize(self._inode, size))
 
     def sync(self) -> None:
         """Make the file's changes durable, or lose them if an I/O error is injected."""
         try:
             self._disk.step("sync", self.name)
         except OSError:
-            self._disk.flush_effects(self._inode, is_lost=True)
+            self._disk.persist_or_drop_changes(self._inode, is_lost=True)
             raise
-        self._disk.flush_effects(self._inode)
+        self._disk.persist_or_drop_changes(self._inode)
 
     def close(self) -> None:
         """Close the file without syncing it."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import UNFINISHED, Host, PayloadReader, StorageStatus
+from holdfast_coordinator.raft.ports import UNFINISHED, Host, SnapshotPayloadReader, StorageStatus
 
 
 class ScriptedEngine:
@@ -94,7 +94,7 @@ class ScriptedEngine:
         """Record a peer's new address for the test to inspect."""
         self.moved[name] = address
 
-    async def open_backup(self) -> tuple[bytes, PayloadReader]:
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Refuse to make a backup, because the fake log has no snapshots."""
         raise AdminRefused("conflict", "a scripted log has no snapshots to back up")
 

@@ -81,7 +81,7 @@ def parse_hello(data: bytes) -> tuple[str, str, str, peers.HandshakeIdentity]:
     return names[0], names[1], names[2], introduction
 
 
-def decode_verdict(body: bytes) -> peers.HandshakeVerdict:
+def decode_handshake_verdict(body: bytes) -> peers.HandshakeVerdict:
     """Decode a peer's decision to accept or reject this node, raising `ConnectionRejected` if malformed."""
     fields = _unpack_body(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
@@ -94,7 +94,7 @@ def decode_verdict(body: bytes) -> peers.HandshakeVerdict:
     return peers.HandshakeVerdict(code, admission)
 
 
-def compute_proof(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
+def compute_handshake_hmac(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:
     """Compute the HMAC over `role` and both hello messages that proves knowledge of the cluster secret."""
     text = b"".join(LENGTH_PREFIX.pack(len(part)) + part for part in (role, dialer, acceptor))
     return hmac.digest(secret, text, "sha256")

@@ -42,9 +42,9 @@ from holdfast_coordinator.raft.transport.frames import (
     PROOF_BYTES,
     VERDICT_SEQUENCE,
     ConnectionRejected,
-    compute_proof,
+    compute_handshake_hmac,
     decode_body,
-    decode_verdict,
+    decode_handshake_verdict,
     pack_frame,
     verify_frame,
 )
@@ -303,7 +303,7 @@ class PeerConnection(asyncio.Protocol):
         """The number of bytes waiting in the send buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
-    def send_body(self, body: bytes) -> None:
+    def send_frame(self, body: bytes) -> None:
         """Send `body` as one frame, or disconnect the peer if its send buffer has overflowed."""
         if self._is_inactive or self._transport is None:
             return
@@ -337,9 +337,9 @@ class PeerConnection(asyncio.Protocol):
                 if is_alone and LENGTH_PREFIX.unpack_from(data)[0] == size:
                     self._on_frame(data[LENGTH_BYTES:])  # usually exactly one frame arrives
                 else:
-                    self._parse_frames(data)
+                    self._split_and_handle_frames(data)
             else:
-                self._decrypt(self._tls, data)
+                self._process_tls_bytes(self._tls, data)
         except ConnectionRejected as rejected:
             self.reject(rejected.args[0])
         except TlsError as error:
@@ -350,7 +350,7 @@ class PeerConnection(asyncio.Protocol):
             else:
                 self._half_close()
 
-    def _decrypt(self, tls: TlsPipe, data: bytes) -> None:
+    def _process_tls_bytes(self, tls: TlsPipe, data: bytes) -> None:
         if tls.feed(data) and self.dialed:
             if (self.peer or "").lower() not in tls.names:
                 self.was_refused = True
@@ -358,7 +358,7 @@ class PeerConnection(asyncio.Protocol):
             self._send_hello()
         if tls.is_open:
             for piece in tls.read():
-                self._parse_frames(piece)
+                self._split_and_handle_frames(piece)
                 if self._is_inactive:
                     return
         self._flush_tls()
@@ -372,7 +372,7 @@ class PeerConnection(asyncio.Protocol):
             return self.reject("send buffer overflow")
         self._transport.write(waiting)
 
-    def _parse_frames(self, data: bytes) -> None:
+    def _split_and_handle_frames(self, data: bytes) -> None:
         """Split received bytes into frames and handle each, raising `ConnectionRejected` for an invalid one."""
         buffer = self._buffer
         if buffer:
@@ -433,17 +433,17 @@ class PeerConnection(asyncio.Protocol):
         """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
         if self._has_keys:
             body = verify_frame(self._keys[1], VERDICT_SEQUENCE, frame)
-            self._on_verdict(decode_verdict(body))
+            self._on_handshake_verdict(decode_handshake_verdict(body))
         else:
             self._on_handshake(frame)
 
     def _on_handshake(self, frame: bytes) -> None:
         if self.dialed:
-            self._finish_as_dialer(frame)
+            self._finish_outgoing_handshake(frame)
         elif self.peer is None:
             self._respond_to_hello(frame)
         else:
-            expected = compute_proof(self._network.config.secret, b"dialer", *self._hellos)
+            expected = compute_handshake_hmac(self._network.config.secret, b"dialer", *self._hellos)
             if not hmac.compare_digest(frame, expected):
                 raise ConnectionRejected("wrong secret")
             self._derive_keys_and_check_peer()
@@ -456,20 +456,22 @@ class PeerConnection(asyncio.Protocol):
         own = self._network.build_hello(sender)
         self.peer = sender
         self._hellos = (frame, own)
-        response = own + compute_proof(self._network.config.secret, b"acceptor", *self._hellos)
+        response = own + compute_handshake_hmac(
+            self._network.config.secret, b"acceptor", *self._hellos
+        )
         self._write_handshake(response)
 
-    def _finish_as_dialer(self, frame: bytes) -> None:
+    def _finish_outgoing_handshake(self, frame: bytes) -> None:
         response, peer_proof = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
         self._hellos = (self._own_hello, response)
         # Check the proof first, so that unauthenticated data is never parsed.
-        expected = compute_proof(self._network.config.secret, b"acceptor", *self._hellos)
+        expected = compute_handshake_hmac(self._network.config.secret, b"acceptor", *self._hellos)
         if not hmac.compare_digest(peer_proof, expected):
             raise ConnectionRejected("wrong secret")
         sender, self._peer_introduction = self._network.check_hello(response)
         if sender != self.peer:
             raise ConnectionRejected("another node")
-        own_proof = compute_proof(self._network.config.secret, b"dialer", *self._hellos)
+        own_proof = compute_handshake_hmac(self._network.config.secret, b"dialer", *self._hellos)
         self._write_handshake(own_proof)
         self._derive_keys_and_check_peer()
 
@@ -487,8 +489,8 @@ class PeerConnection(asyncio.Protocol):
         if not self.dialed:
             out, back = back, out
         self._keys = (
-            compute_proof(secret, out, *self._hellos),
-            compute_proof(secret, back, *self._hellos),
+            compute_handshake_hmac(secret, out, *self._hellos),
+            compute_handshake_hmac(secret, back, *self._hellos),
         )
         self._has_keys = True
         verdict = self._network.gate.check_peer(self.peer or "", self._peer_introduction)
@@ -498,7 +500,7 @@ class PeerConnection(asyncio.Protocol):
             self._record_rejection(verdict.code)
             self._half_close()
 
-    def _on_verdict(self, verdict: HandshakeVerdict) -> None:
+    def _on_handshake_verdict(self, verdict: HandshakeVerdict) -> None:
         peer, gate = self.peer or "", self._network.gate
         if verdict.code != ACCEPTED:
             self.was_refused = True
@@ -510,10 +512,12 @@ class PeerConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._last_sent_at = self._last_received_at = self._checked_at = self._now()
-        self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._keep_alive)
+        self._timer = asyncio.get_running_loop().call_later(
+            PING_SECONDS, self._ping_or_close_if_idle
+        )
         self._network.on_established(self)
 
-    def _keep_alive(self) -> None:
+    def _ping_or_close_if_idle(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._checked_at > 2 * PING_SECONDS:
@@ -522,6 +526,6 @@ class PeerConnection(asyncio.Protocol):
         self._checked_at = now
         if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
             return self.reject("silent peer")
-        self._timer = loop.call_later(PING_SECONDS, self._keep_alive)
+        self._timer = loop.call_later(PING_SECONDS, self._ping_or_close_if_idle)
         if now - self._last_sent_at >= PING_SECONDS:
-            self.send_body(b"")
+            self.send_frame(b"")

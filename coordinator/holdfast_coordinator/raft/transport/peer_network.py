@@ -128,7 +128,7 @@ class PeerNetwork:
         loop = asyncio.get_running_loop()
         for peer in sorted(self._addresses.keys() - self._dialers.keys()):
             if peer > self.config.node:
-                task = loop.create_task(self._keep_dialing(peer), name=f"raft dials {peer}")
+                task = loop.create_task(self._run_reconnect_loop(peer), name=f"raft dials {peer}")
                 self._dialers[peer] = task
 
     async def stop(self) -> None:
@@ -178,7 +178,7 @@ class PeerNetwork:
                 self._last_message = message
                 encodable = message if isinstance(message, Append | Ack) else encode(message)
                 self._last_body = _encode_msgpack((frames.KIND_RAFT, (encodable,)))
-            connection.send_body(self._last_body)
+            connection.send_frame(self._last_body)
             return
         packed: list[bytes] = []
         size = 0
@@ -186,16 +186,16 @@ class PeerNetwork:
             packed.append(_encode_msgpack(encode(message)))
             size += len(packed[-1])
             if size >= FRAME_TARGET_BYTES:
-                connection.send_body(frames.pack_body(frames.KIND_RAFT, packed))
+                connection.send_frame(frames.pack_body(frames.KIND_RAFT, packed))
                 packed, size = [], 0
         if packed:
-            connection.send_body(frames.pack_body(frames.KIND_RAFT, packed))
+            connection.send_frame(frames.pack_body(frames.KIND_RAFT, packed))
 
-    def send_payloads(self, peer: str, payloads: Sequence[bytes]) -> None:
+    def send_application_messages(self, peer: str, payloads: Sequence[bytes]) -> None:
         """Send application messages to `peer` in one frame, dropping them if it is not connected."""
         connection = self._connections.get(peer)
         if connection is not None and payloads:
-            connection.send_body(msgpack.packb([frames.KIND_APPLICATION, list(payloads)]))
+            connection.send_frame(msgpack.packb([frames.KIND_APPLICATION, list(payloads)]))
 
     def unsent_bytes(self, peer: str) -> int:
         """Return the number of bytes waiting in the send buffer for `peer`."""
@@ -276,7 +276,7 @@ class PeerNetwork:
             log.info("peer_lost", extra={"peer": peer, "reason": connection.close_reason})
             self.receiver.on_disconnected(peer)
 
-    async def _keep_dialing(self, peer: str) -> None:
+    async def _run_reconnect_loop(self, peer: str) -> None:
         loop = asyncio.get_running_loop()
         while True:
             host, port = self._addresses[peer]

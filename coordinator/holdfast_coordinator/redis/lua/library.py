@@ -73,9 +73,9 @@ def build_library(budget: StepBudget) -> dict[str, Value]:
             return [False, str(error).encode() if error.value is None else error.value]
 
     return {
-        "tonumber": _single_result(_to_number),
-        "tostring": _single_result(_to_text),
-        "type": _single_result(lambda values: type_name(_argument_at(values, 0)).encode()),
+        "tonumber": _wrap_result_in_list(_to_number),
+        "tostring": _wrap_result_in_list(_lua_tostring),
+        "type": _wrap_result_in_list(lambda values: type_name(_argument_at(values, 0)).encode()),
         "error": _raise_lua_error,
         "assert": _assert,
         "pcall": lua_pcall,
@@ -83,32 +83,40 @@ def build_library(budget: StepBudget) -> dict[str, Value]:
         "ipairs": lua_ipairs,
         "unpack": unpack,
         "math": _make_table(
-            floor=_single_result(
+            floor=_wrap_result_in_list(
                 lambda values: _round_if_finite(math.floor, _number_argument(values, 0, "floor"))
             ),
-            ceil=_single_result(
+            ceil=_wrap_result_in_list(
                 lambda values: _round_if_finite(math.ceil, _number_argument(values, 0, "ceil"))
             ),
-            abs=_single_result(lambda values: abs(_number_argument(values, 0, "abs"))),
-            max=_single_result(lambda values: max(_number_arguments(values, "max"))),
-            min=_single_result(lambda values: min(_number_arguments(values, "min"))),
+            abs=_wrap_result_in_list(lambda values: abs(_number_argument(values, 0, "abs"))),
+            max=_wrap_result_in_list(lambda values: max(_number_arguments(values, "max"))),
+            min=_wrap_result_in_list(lambda values: min(_number_arguments(values, "min"))),
             huge=math.inf,
         ),
         "string": _make_table(
-            len=_single_result(lambda values: float(len(_string_argument(values, 0, "len")))),
-            lower=_single_result(
-                lambda values: budget.charge_string(_string_argument(values, 0, "lower").lower())
+            len=_wrap_result_in_list(lambda values: float(len(_string_argument(values, 0, "len")))),
+            lower=_wrap_result_in_list(
+                lambda values: budget.spend_steps_for_string(
+                    _string_argument(values, 0, "lower").lower()
+                )
             ),
-            upper=_single_result(
-                lambda values: budget.charge_string(_string_argument(values, 0, "upper").upper())
+            upper=_wrap_result_in_list(
+                lambda values: budget.spend_steps_for_string(
+                    _string_argument(values, 0, "upper").upper()
+                )
             ),
-            sub=_single_result(lambda values: budget.charge_string(_substring(values))),
+            sub=_wrap_result_in_list(
+                lambda values: budget.spend_steps_for_string(_substring(values))
+            ),
         ),
         "table": _make_table(
             unpack=unpack,
             insert=lambda values: _table_insert(values, budget),
-            concat=_single_result(lambda values: _table_concat(values, budget)),
-            getn=_single_result(lambda values: float(_table_argument(values, "getn").length())),
+            concat=_wrap_result_in_list(lambda values: _table_concat(values, budget)),
+            getn=_wrap_result_in_list(
+                lambda values: float(_table_argument(values, "getn").length())
+            ),
         ),
     }
 
@@ -120,7 +128,7 @@ def _make_table(**members: Value) -> Table:
     return table
 
 
-def _single_result(function: Callable[[list[Value]], Value]) -> Function:
+def _wrap_result_in_list(function: Callable[[list[Value]], Value]) -> Function:
     """Adapt a function with one result to Lua's convention of a result list."""
     return lambda arguments: [function(arguments)]
 
@@ -169,7 +177,7 @@ def _to_number(values: list[Value]) -> Value:
         return None
 
 
-def _to_text(values: list[Value]) -> Value:
+def _lua_tostring(values: list[Value]) -> Value:
     value = _argument_at(values, 0)
     if isinstance(value, float):
         return format_number(value)
@@ -228,7 +236,7 @@ def _table_concat(values: list[Value], budget: StepBudget) -> bytes:
     separator = b"" if _argument_at(values, 1) is None else _string_argument(values, 1, "concat")
     result = b""
     for index in range(len(parts)):
-        result = budget.charge_string(
+        result = budget.spend_steps_for_string(
             result + (separator if index else b"") + _string_argument(parts, index, "concat")
         )
     return result

@@ -201,7 +201,7 @@ class _Parser:
     def _is_next_token(self, *texts: str) -> bool:
         return self._lookahead.kind in ("sign", "word") and self._lookahead.text in texts
 
-    def _accept_token(self, text: str) -> bool:
+    def _consume_token_if_matches(self, text: str) -> bool:
         found = self._is_next_token(text)
         self._position += found
         return found
@@ -210,7 +210,7 @@ class _Parser:
         return LuaError(f"line {self._lookahead.line}: {detail}")
 
     def _expect_token(self, text: str) -> None:
-        if not self._accept_token(text):
+        if not self._consume_token_if_matches(text):
             raise self._syntax_error(f"{text!r} is expected near {self._lookahead.text!r}")
 
     def _parse_name(self) -> str:
@@ -237,41 +237,41 @@ class _Parser:
         while self._lookahead.kind != "end" and not self._is_next_token(
             "end", "else", "elseif", "until"
         ):
-            if self._accept_token(";"):
+            if self._consume_token_if_matches(";"):
                 continue
             block.append(self._parse_statement())
         self._depth -= 1
         return block
 
-    def _parse_body(self) -> Block:
+    def _parse_block_until_end(self) -> Block:
         block = self._parse_block()
         self._expect_token("end")
         return block
 
     def _parse_statement(self) -> Statement:
-        if self._accept_token("local"):
+        if self._consume_token_if_matches("local"):
             return self._parse_local()
-        if self._accept_token("if"):
+        if self._consume_token_if_matches("if"):
             return self._parse_if()
-        if self._accept_token("while"):
+        if self._consume_token_if_matches("while"):
             return self._parse_while()
-        if self._accept_token("for"):
+        if self._consume_token_if_matches("for"):
             return self._parse_for()
-        if self._accept_token("repeat"):
+        if self._consume_token_if_matches("repeat"):
             return self._parse_repeat()
-        if self._accept_token("do"):
-            block = self._parse_body()
+        if self._consume_token_if_matches("do"):
+            block = self._parse_block_until_end()
             return lambda scope: _run_block(block, Scope(scope, scope.budget))
-        if self._accept_token("return"):
+        if self._consume_token_if_matches("return"):
             return self._parse_return()
-        if self._accept_token("break"):
+        if self._consume_token_if_matches("break"):
             return _break
         if self._is_next_token("function"):
             raise self._syntax_error("only local functions are supported")
         return self._parse_assignment_or_call()
 
     def _parse_local(self) -> Statement:
-        if self._accept_token("function"):
+        if self._consume_token_if_matches("function"):
             name, make = self._parse_name(), self._parse_function()
 
             def define(scope: Scope) -> None:
@@ -280,9 +280,9 @@ class _Parser:
 
             return define
         names = [self._parse_name()]
-        while self._accept_token(","):
+        while self._consume_token_if_matches(","):
             names.append(self._parse_name())
-        values = self._parse_expressions() if self._accept_token("=") else []
+        values = self._parse_expressions() if self._consume_token_if_matches("=") else []
 
         return lambda scope: scope.declare(names, _evaluate_all(values, scope))
 
@@ -293,9 +293,9 @@ class _Parser:
             condition = self._parse_expression()
             self._expect_token("then")
             branches.append((condition, self._parse_block()))
-            if self._accept_token("elseif"):
+            if self._consume_token_if_matches("elseif"):
                 continue
-            if self._accept_token("else"):
+            if self._consume_token_if_matches("else"):
                 otherwise = self._parse_block()
             self._expect_token("end")
             break
@@ -311,7 +311,7 @@ class _Parser:
     def _parse_while(self) -> Statement:
         condition = self._parse_expression()
         self._expect_token("do")
-        block = self._parse_body()
+        block = self._parse_block_until_end()
 
         def loop(scope: Scope) -> None:
             while is_true(condition.one(scope)):
@@ -335,23 +335,23 @@ class _Parser:
 
     def _parse_for(self) -> Statement:
         names = [self._parse_name()]
-        if self._accept_token("="):
+        if self._consume_token_if_matches("="):
             bounds = self._parse_expressions()
             self._expect_token("do")
-            return _compile_numeric_for(names[0], bounds, self._parse_body())
-        while self._accept_token(","):
+            return _compile_numeric_for(names[0], bounds, self._parse_block_until_end())
+        while self._consume_token_if_matches(","):
             names.append(self._parse_name())
         self._expect_token("in")
         over = self._parse_expressions()
         self._expect_token("do")
-        return _compile_generic_for(names, over, self._parse_body())
+        return _compile_generic_for(names, over, self._parse_block_until_end())
 
     def _parse_return(self) -> Statement:
         is_last = self._lookahead.kind == "end" or self._is_next_token(
             "end", "else", "elseif", "until", ";"
         )
         values = [] if is_last else self._parse_expressions()
-        self._accept_token(";")
+        self._consume_token_if_matches(";")
 
         def run_return(scope: Scope) -> None:
             raise BlockExit(_evaluate_all(values, scope))
@@ -361,7 +361,7 @@ class _Parser:
     def _parse_assignment_or_call(self) -> Statement:
         line = self._lookahead.line
         begin = self._position
-        expression, target = self._parse_suffixed()
+        expression, target = self._parse_index_and_call_chain()
         if not self._is_next_token("=", ","):
             if target is not None or self._position == begin:
                 raise LuaError(
@@ -369,8 +369,8 @@ class _Parser:
                 )
             return lambda scope: _discard_results(expression.all(scope))
         targets = [target]
-        while self._accept_token(","):
-            targets.append(self._parse_suffixed()[1])
+        while self._consume_token_if_matches(","):
+            targets.append(self._parse_index_and_call_chain()[1])
         self._expect_token("=")
         values = self._parse_expressions()
         assigns = [each for each in targets if each is not None]
@@ -388,7 +388,7 @@ class _Parser:
 
     def _parse_expressions(self) -> list[Expression]:
         found = [self._parse_expression()]
-        while self._accept_token(","):
+        while self._consume_token_if_matches(","):
             found.append(self._parse_expression())
         return found
 
@@ -414,31 +414,31 @@ class _Parser:
     def _parse_operand(self) -> Expression:
         if self._lookahead.kind in ("number", "text"):
             value = self._consume_token().value
-            return _constant(value)
+            return _compile_constant(value)
         for word, constant in (("nil", None), ("true", True), ("false", False)):
-            if self._accept_token(word):
-                return _constant(constant)
+            if self._consume_token_if_matches(word):
+                return _compile_constant(constant)
         if self._is_next_token("{"):
             return self._parse_table()
-        if self._accept_token("function"):
+        if self._consume_token_if_matches("function"):
             return self._parse_function()
-        return self._parse_suffixed()[0]
+        return self._parse_index_and_call_chain()[0]
 
     def _parse_table(self) -> Expression:
         self._expect_token("{")
         named: list[tuple[Expression, Expression]] = []
         values: list[Expression] = []
-        while not self._accept_token("}"):
+        while not self._consume_token_if_matches("}"):
             following = self._tokens[self._position + 1]
             if (
                 self._lookahead.kind == "name"
                 and following.kind == "sign"
                 and following.text == "="
             ):
-                name = _constant(self._parse_name().encode())
+                name = _compile_constant(self._parse_name().encode())
                 self._expect_token("=")
                 named.append((name, self._parse_expression()))
-            elif self._accept_token("["):
+            elif self._consume_token_if_matches("["):
                 key = self._parse_expression()
                 self._expect_token("]")
                 self._expect_token("=")
@@ -446,8 +446,8 @@ class _Parser:
             else:
                 values.append(self._parse_expression())
             if (
-                not self._accept_token(",")
-                and not self._accept_token(";")
+                not self._consume_token_if_matches(",")
+                and not self._consume_token_if_matches(";")
                 and not self._is_next_token("}")
             ):
                 self._expect_token("}")
@@ -460,16 +460,16 @@ class _Parser:
                 table.set(key.one(scope), value.one(scope))
             return table
 
-        return _single_valued(make)
+        return _make_single_value_expression(make)
 
     def _parse_function(self) -> Expression:
         self._expect_token("(")
         names: list[str] = []
-        while not self._accept_token(")"):
+        while not self._consume_token_if_matches(")"):
             names.append(self._parse_name())
             if not self._is_next_token(")"):
                 self._expect_token(",")
-        block = self._parse_body()
+        block = self._parse_block_until_end()
 
         def make(scope: Scope) -> Value:
             def function(arguments: list[Value]) -> list[Value]:
@@ -483,29 +483,31 @@ class _Parser:
 
             return function
 
-        return _single_valued(make)
+        return _make_single_value_expression(make)
 
-    def _parse_suffixed(self) -> tuple[Expression, Callable[[Scope, Value], None] | None]:
+    def _parse_index_and_call_chain(
+        self,
+    ) -> tuple[Expression, Callable[[Scope, Value], None] | None]:
         """Parse an expression with index and call suffixes; return it with its setter, or None if it is not assignable."""
         assign: Callable[[Scope, Value], None] | None = None
-        if self._accept_token("("):
+        if self._consume_token_if_matches("("):
             inside = self._parse_expression()
             self._expect_token(")")
-            expression = _single_valued(inside.one)
+            expression = _make_single_value_expression(inside.one)
         else:
             name = self._parse_name()
             self.names.add(name)
             expression, assign = _compile_variable(name)
         while True:
-            if self._accept_token("."):
+            if self._consume_token_if_matches("."):
                 expression, assign = _compile_index(
-                    expression, _constant(self._parse_name().encode())
+                    expression, _compile_constant(self._parse_name().encode())
                 )
-            elif self._accept_token("["):
+            elif self._consume_token_if_matches("["):
                 inside = self._parse_expression()
                 self._expect_token("]")
                 expression, assign = _compile_index(expression, inside)
-            elif self._accept_token(":"):
+            elif self._consume_token_if_matches(":"):
                 method: Value = self._parse_name().encode()
                 self.names.add("string")  # ("text"):len()
                 expression = _compile_method_call(expression, method, self._parse_arguments())
@@ -519,7 +521,7 @@ class _Parser:
         if self._lookahead.kind == "text" or self._is_next_token("{"):
             return [self._parse_operand()]
         self._expect_token("(")
-        if self._accept_token(")"):
+        if self._consume_token_if_matches(")"):
             return []
         found = self._parse_expressions()
         self._expect_token(")")
@@ -529,15 +531,15 @@ class _Parser:
 # -- closures for run time -------------------------------------------------------------------------------------------------
 
 
-def _single_valued(one: Callable[[Scope], Value]) -> Expression:
+def _make_single_value_expression(one: Callable[[Scope], Value]) -> Expression:
     return Expression(one, lambda scope: [one(scope)])
 
 
-def _constant(value: Value) -> Expression:
-    return _single_valued(lambda _: value)
+def _compile_constant(value: Value) -> Expression:
+    return _make_single_value_expression(lambda _: value)
 
 
-def _multi_valued(give_all: Callable[[Scope], list[Value]]) -> Expression:
+def _make_multi_value_expression(give_all: Callable[[Scope], list[Value]]) -> Expression:
     def one(scope: Scope) -> Value:
         values = give_all(scope)
         return values[0] if values else None
@@ -621,7 +623,7 @@ def _compile_unary(operator: str, operand: Expression) -> Expression:
             return float(len(value))
         raise LuaError(f"attempt to get length of a {type_name(value)} value")
 
-    return _single_valued(evaluate)
+    return _make_single_value_expression(evaluate)
 
 
 def _compile_binary(operator: str, left: Expression, right: Expression) -> Expression:
@@ -634,7 +636,7 @@ def _compile_binary(operator: str, left: Expression, right: Expression) -> Expre
             return a if is_true(a) else right.one(scope)
         return _apply_operator(operator, a, right.one(scope), scope.budget)
 
-    return _single_valued(evaluate)
+    return _make_single_value_expression(evaluate)
 
 
 def _apply_operator(operator: str, a: Value, b: Value, budget: StepBudget) -> Value:
@@ -652,7 +654,7 @@ def _apply_operator(operator: str, a: Value, b: Value, budget: StepBudget) -> Va
             if before is None or after is None:
                 wrong = a if before is None else b
                 raise LuaError(f"attempt to concatenate a {type_name(wrong)} value")
-            return budget.charge_string(before + after)
+            return budget.spend_steps_for_string(before + after)
     return apply_arithmetic(operator, a, b)
 
 
@@ -670,7 +672,7 @@ def _compile_variable(name: str) -> tuple[Expression, Callable[[Scope, Value], N
             raise LuaError(f"a script cannot set the global variable {name!r}")
         found.names[name] = value
 
-    return _single_valued(read), assign
+    return _make_single_value_expression(read), assign
 
 
 def _compile_index(
@@ -689,7 +691,7 @@ def _compile_index(
         scope.budget.spend()
         table.set(key.one(scope), value)
 
-    return _single_valued(read), assign
+    return _make_single_value_expression(read), assign
 
 
 def _get_member(container: Value, key: Value, scope: Scope) -> Value:
@@ -709,11 +711,11 @@ def _compile_method_call(
         function = _get_member(value, name, scope)
         return call_function(function, [value, *_evaluate_all(arguments, scope)], scope.budget)
 
-    return _multi_valued(call)
+    return _make_multi_value_expression(call)
 
 
 def _compile_call(function: Expression, arguments: list[Expression]) -> Expression:
-    return _multi_valued(
+    return _make_multi_value_expression(
         lambda scope: call_function(
             function.one(scope), _evaluate_all(arguments, scope), scope.budget
         )

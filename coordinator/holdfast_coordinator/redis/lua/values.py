@@ -43,7 +43,7 @@ class StepBudget:
         if self.steps < 0:
             raise LuaError(f"the script takes more than {STEPS_MAX} steps")
 
-    def charge_string(self, text: bytes) -> bytes:
+    def spend_steps_for_string(self, text: bytes) -> bytes:
         """Charge the budget for a newly built string and return that string."""
         if len(text) > TEXT_BYTES_MAX:
             raise LuaError(f"the script builds a string of more than {TEXT_BYTES_MAX} bytes")

@@ -59,7 +59,7 @@ class Backend:
         self.worker_faults: Counter[tuple[str, str]] = Counter()
         """By kind and step."""
         self._now = now
-        self._ledger = Ledger("sqlite://")
+        self._get_or_open_ledger = Ledger("sqlite://")
         self._outcomes: dict[str, list[str]] = {}
         self._altered_outcomes: dict[str, list[str]] = {}
         self._is_open = True
@@ -86,7 +86,9 @@ class Backend:
         """Search for the attempt `token` as an operator does, book what is found, and return its reference or an empty string."""
         reference = self.provider.search(order, token + 1)
         if reference:
-            self._book(order, order.customer, self._ledger.floor(order.customer) or token)
+            self._book(
+                order, order.customer, self._get_or_open_ledger.floor(order.customer) or token
+            )
         return reference
 
     def stop_orders(self) -> list[Order]:
@@ -112,14 +114,14 @@ class Backend:
         )
         audit.counts.update(self.provider.counts)
         try:
-            self._ledger.check_balanced()
+            self._get_or_open_ledger.check_balanced()
         except Unbalanced as error:
             audit.violations.append(str(error))
         return audit
 
     def close(self) -> None:
         """Close the ledger."""
-        self._ledger.close()
+        self._get_or_open_ledger.close()
 
     def _book(self, order: Order, key: str, fence: int) -> str:
         from holdfast_ledger import Duplicate, NotCaptured, RefundRefused
@@ -133,9 +135,9 @@ class Backend:
         }
         try:
             if order.action == COLLECT:
-                self._ledger.capture(key, **row)
+                self._get_or_open_ledger.capture(key, **row)
             else:
-                self._ledger.refund(key, **row, refund_id=order.action)
+                self._get_or_open_ledger.refund(key, **row, refund_id=order.action)
         except Duplicate:
             return BOOKED
         except (Stale, NotCaptured, RefundRefused) as refusal:
@@ -144,9 +146,9 @@ class Backend:
 
     def _booked_amount(self, order: Order) -> int | None:
         if order.action == COLLECT:
-            row = self._ledger.payment(order.payment)
+            row = self._get_or_open_ledger.payment(order.payment)
         else:
-            row = self._ledger.payment(order.payment, "refund", refund_id=order.action)
+            row = self._get_or_open_ledger.payment(order.payment, "refund", refund_id=order.action)
         return None if row is None else row.amount
 
     def _acknowledge(self, order: Order, outcome: str) -> None:

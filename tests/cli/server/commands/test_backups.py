@@ -13,9 +13,12 @@ from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
-from holdfast_coordinator.bootstrap_check import find_bootstrap_error, find_startup_deadlock
+from holdfast_coordinator.bootstrap_check import (
+    find_missing_bootstrap_error,
+    find_token_reuse_error,
+)
 from holdfast_coordinator.config import load
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
     Member,
@@ -59,7 +62,7 @@ def config(tmp_path: Path) -> Callable[..., Path]:
     """Write a cluster.yml on free ports."""
 
     def make(incarnation: int = 1, nodes: int = 3, more: str = "") -> Path:
-        ports = free_ports(2 * nodes)
+        ports = find_free_ports(2 * nodes)
         lines = [f"cluster: test\ndata_dir: ./data\nincarnation: {incarnation}\nnodes:"]
         for number in range(1, nodes + 1):
             http, raft = (f"127.0.0.1:{ports.pop()}" for _ in range(2))
@@ -183,17 +186,17 @@ def test_no_cluster_is_founded_in_the_place_of_a_restore(
     result = run("serve", "--node", "n1", "--bootstrap", "--config", path)
     assert result.exit_code == 2
     loaded = load(path, {})
-    assert "requires a restore" in (find_bootstrap_error(loaded, "n1") or "")
+    assert "requires a restore" in (find_token_reuse_error(loaded, "n1") or "")
     done("restore", file, "--holds", "keep", "--config", path)
-    assert find_bootstrap_error(loaded, "n1") is None
-    assert find_bootstrap_error(load(config(0, nodes=1), {}), "n1") is None
+    assert find_token_reuse_error(loaded, "n1") is None
+    assert find_token_reuse_error(load(config(0, nodes=1), {}), "n1") is None
 
 
 def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]) -> None:
     """time 0: `serve` without `--bootstrap` begins a directory that waits to be admitted; time 1: `up` finds no cluster that could
     do so. Where one node belongs to a cluster, the others can still be admitted."""
     loaded = load(config(0, nodes=3), {})
-    assert find_startup_deadlock(loaded) is None
+    assert find_missing_bootstrap_error(loaded) is None
     directories = [node.data_dir for node in loaded.nodes]
 
     def begin(directory: Path, *, bootstrap: bool) -> None:
@@ -213,7 +216,7 @@ def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]
     assert "remove these directories, and start again" in result.stderr
     assert str(directories[0]) in result.stderr
     begin(directories[1], bootstrap=True)
-    assert find_startup_deadlock(loaded) is None
+    assert find_missing_bootstrap_error(loaded) is None
 
 
 @pytest.mark.parametrize("arguments", [(), ("--without-backup", "the.backup")])
@@ -303,7 +306,7 @@ def test_a_state_that_does_not_fit_the_limits_is_refused(
 
 def test_a_backup_needs_a_node(tmp_path: Path) -> None:
     """And leaves nothing behind where there is none."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     file = tmp_path / "the.backup"
     result = run("backup", "--endpoints", f"http://127.0.0.1:{port}", file)
     assert result.exit_code == 69

@@ -14,7 +14,7 @@ from holdfast.table.operations import Acquire, Origin
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_APPLICATION,
     ENTRY_NO_OP,
-    encode_admission_entry,
+    encode_directory_admission_entry,
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -33,7 +33,7 @@ def data(tmp_path: Path) -> Path:
     journal.add(ENTRY_NO_OP, 1, 0)
     journal.add(ENTRY_NO_OP, 2, 2)
     journal.add(ENTRY_APPLICATION + batch, 3, 2)
-    journal.add(encode_admission_entry("n3", "ab" * 16), 4, 2)
+    journal.add(encode_directory_admission_entry("n3", "ab" * 16), 4, 2)
     journal.sync()
     journal._destroy()
     directory.close()
@@ -70,7 +70,7 @@ def test_a_torn_tail_is_told_and_left_alone(data: Path) -> None:
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
     journal.add(ENTRY_APPLICATION + b"never synced whole", 5, 2)
-    journal._write_group()
+    journal._write_unsynced_log_changes()
     offset = journal._offset
     directory.close()
     segment = next(data.glob("journal-*"))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast_coordinator.local_cluster import free_ports
+from holdfast_coordinator.local_cluster import find_free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -29,7 +29,7 @@ class Up:
     """A running `holdfast up --json`."""
 
     def __init__(self, folder: Path) -> None:
-        ports = free_ports(6)
+        ports = find_free_ports(6)
         nodes = [
             f"  - {{name: n{i + 1}, http: '127.0.0.1:{ports[i]}', raft: '127.0.0.1:{ports[i + 3]}'}}"
             for i in range(3)

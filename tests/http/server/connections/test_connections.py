@@ -18,7 +18,10 @@ from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.http.server import app, connections
 from holdfast_coordinator.http.server.connections import ConnectionLimiter, normalize_peer_address
-from holdfast_coordinator.server_certificates import HttpsCertificateFiles, ServerCertificate
+from holdfast_coordinator.server_certificates import (
+    HttpsCertificateFiles,
+    ReloadingServerTlsContext,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -340,7 +343,7 @@ async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, s
     leaf.cert_chain_pems[0].write_to_path(files.certificate)
     leaf.private_key_pem.write_to_path(files.key)
     limits = HttpLimits(connections_max=6, connections_per_peer_max=3)
-    certificate = ServerCertificate(files, "n1")
+    certificate = ReloadingServerTlsContext(files, "n1")
     server = await start_http(node, HERE, 0, http_limits=limits, certificate=certificate)
     context = ssl.create_default_context()
     ca.configure_trust(context)
@@ -470,4 +473,4 @@ def test_callers_do_not_take_the_descriptors_of_the_node() -> None:
     few = descriptors.cap_connection_limits(limits, 1_024)
     assert (few.connections_max, few.connections_per_peer_max) == (768, 384)
     assert descriptors.cap_connection_limits(limits, 1).connections_max == 1
-    assert descriptors.raise_limit() > 0
+    assert descriptors.raise_open_file_limit() > 0

@@ -24,7 +24,7 @@ from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.server_certificates import (
     HttpsCertificateFiles,
-    ServerCertificate,
+    ReloadingServerTlsContext,
     find_certificate_warnings,
     load_server_context,
 )
@@ -81,7 +81,7 @@ async def secure(node: Any) -> AsyncIterator[Callable[..., Any]]:
     servers: list[HttpServer] = []
 
     async def start(files: HttpsCertificateFiles, **options: Any) -> str:
-        certificate = ServerCertificate(files, "n1")
+        certificate = ReloadingServerTlsContext(files, "n1")
         server = await start_http(node, "127.0.0.1", 0, certificate=certificate, **options)
         servers.append(server)
         return f"https://127.0.0.1:{server.port}"
@@ -236,7 +236,9 @@ async def test_closing_ends_handshakes_that_are_under_way(
     node: Any, files: HttpsCertificateFiles
 ) -> None:
     """Whoever never says a word of TLS does not hold up the node."""
-    server = await start_http(node, "127.0.0.1", 0, certificate=ServerCertificate(files, "n1"))
+    server = await start_http(
+        node, "127.0.0.1", 0, certificate=ReloadingServerTlsContext(files, "n1")
+    )
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     _, again = await asyncio.open_connection("127.0.0.1", server.port)
     again.write(b"no TLS at all\r\n\r\n")
