@@ -1,7 +1,7 @@
 """Retries and failover: sends a request until it has a definite response or times out.
 
 A retry always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request id, a
-token or a client-chosen id. `no_leader` and `mark_overloaded` are retried; other refusals are returned. A timeout raises
+token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
 `Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
 """
 
@@ -68,7 +68,7 @@ class RetryState:
     may_have_acted: bool = False
     last_error: str = "nothing was tried"
     refused: str = ""
-    """The last `no_leader` or `mark_overloaded` message, which explains more than a later timeout."""
+    """The last `no_leader` or `overloaded` message, which explains more than a later timeout."""
     lasting_failures: int = 0
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None

@@ -172,7 +172,7 @@ def _find_attempt_by_token(
 def _replay_complete_response(
     connection: Connection, session: str, token: int, done: DoneResult
 ) -> int:
-    """Return the original response to a retried `complete_hold`, even after its session ended; refuse any other caller."""
+    """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
     record = records.read_done_record_of_hold(connection, session, token)
     if record is not None:
         if record.result != done.result.encode():
