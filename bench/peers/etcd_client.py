@@ -34,12 +34,12 @@ class Client:
         self.revoke = self._call(
             "etcdserverpb.Lease/LeaseRevoke", pb.RevokeRequest, pb.RevokeResponse
         )
-        self.lock = self._call("v3lockpb.Lock/Lock", pb.LockCommandArguments, pb.LockResponse)
+        self.lock = self._call("v3lockpb.Lock/Lock", pb.LockRequest, pb.LockResponse)
         self.unlock = self._call("v3lockpb.Lock/Unlock", pb.UnlockRequest, pb.UnlockResponse)
         self.status = self._call(
             "etcdserverpb.Maintenance/Status", pb.StatusRequest, pb.StatusResponse
         )
-        self._ping_or_close_if_idle = self._channel.stream_stream(
+        self._keep_alive = self._channel.stream_stream(
             "/etcdserverpb.Lease/LeaseKeepAlive",
             pb.KeepAliveRequest.SerializeToString,
             pb.KeepAliveResponse.FromString,
@@ -50,7 +50,7 @@ class Client:
 
     async def keep_alive(self, leases: list[int], ttl_seconds: float) -> None:
         """Renew each lease each third of its TTL, until cancelled. Raises RuntimeError if one has ended."""
-        stream = self._ping_or_close_if_idle()
+        stream = self._keep_alive()
 
         async def watch() -> None:
             async for answer in stream:
@@ -121,7 +121,7 @@ def shared_key(client: Client, name: bytes, lease: int) -> Pair:
 
     async def acquire() -> None:
         nonlocal held
-        held = (await client.lock(pb.LockCommandArguments(name=name, lease=lease))).key
+        held = (await client.lock(pb.LockRequest(name=name, lease=lease))).key
 
     async def release() -> None:
         await client.unlock(pb.UnlockRequest(key=held))
