@@ -60,7 +60,6 @@ from holdfast.stores.address import create_store_transport
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
-    from types import TracebackType
 
     from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.connection.transport import Transport
@@ -482,12 +481,7 @@ class AsyncClient(ClusterCalls):
         self._loop.entered = asyncio.get_running_loop()
         return self
 
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         self._sessions.has_failed = is_failure(exc)
         await self.aclose()
 

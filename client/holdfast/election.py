@@ -14,7 +14,6 @@ from holdfast.results.records import Restarted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-    from types import TracebackType
 
     from holdfast.async_grant import AsyncGrant
     from holdfast.grant import Grant
@@ -135,13 +134,8 @@ class Campaign:
     async def __aenter__(self) -> Leadership:
         return Leadership(self._client, await self._lock.__aenter__())
 
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await self._lock.__aexit__(exc_type, exc, traceback)
+    async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
+        await self._lock.__aexit__(exc_type, exc, tb)
 
 
 class Leadership:

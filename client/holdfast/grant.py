@@ -18,7 +18,6 @@ from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from types import TracebackType
 
     from holdfast.results.closed import Checkpoint
     from holdfast.results.locks import Previous
@@ -392,12 +391,7 @@ class Guard:
         self._check_remaining_time()
         return self._grant
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if exc is None:
             self._grant._raise_if_lost()
 

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
 
@@ -98,12 +96,7 @@ class Lock(Generic[G]):
         grant._cancel_bodies.append(self._cancel_task_on_lock_loss)
         return grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         grant, task = self._grant, self._task
         if grant is None or task is None:
             raise RuntimeError("the lock was not entered")

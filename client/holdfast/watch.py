@@ -19,7 +19,6 @@ from holdfast.results.records import Record, Restarted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import TracebackType
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.transport import EventFeed, Transport
@@ -147,12 +146,7 @@ class Watch:
         await self.begin()
         return self
 
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:

@@ -41,7 +41,6 @@ from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, set
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Sequence
-    from types import TracebackType
 
     from holdfast.async_grant import SharedGrant
     from holdfast.blocking.grant import BlockingGrant
@@ -395,12 +394,7 @@ class Client(BlockingClusterCalls):
             raise ClientClosed("the client was closed")
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if (thread := self._loop_thread_if_running()) is not None:
             thread.client._sessions.has_failed = is_failure(exc)
         self.close()

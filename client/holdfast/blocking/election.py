@@ -9,7 +9,6 @@ from holdfast.election import Leader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import TracebackType
 
     from holdfast.blocking.grant import BlockingGrant
     from holdfast.blocking.lock import BlockingLock
@@ -68,13 +67,8 @@ class BlockingCampaign:
     def __enter__(self) -> BlockingLeadership:
         return BlockingLeadership(self._client._ensure_loop_thread(), self._lock.__enter__())
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._lock.__exit__(exc_type, exc, traceback)
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
+        self._lock.__exit__(exc_type, exc, tb)
 
 
 class BlockingLeadership:

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.options import LockOptions
 
@@ -88,12 +86,7 @@ class BlockingLock(Generic[G]):
         self._entered = (thread, grant)
         return cast("G", grant)  # the mode of the lock decides which class it has
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if self._entered is None:
             raise RuntimeError("the lock was not entered")
         thread, grant = self._entered

@@ -11,8 +11,6 @@ from holdfast.blocking.iterating import EndOfIteration, next_with_timeout
 from holdfast.runtime import forks
 
 if TYPE_CHECKING:
-    from types import TracebackType
-
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.watch import Event, Watch
 
@@ -48,12 +46,7 @@ class BlockingWatch:
         self._thread.run(self._watch.begin())
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
