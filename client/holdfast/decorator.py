@@ -37,6 +37,22 @@ _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
 running_grant: Final[contextvars.ContextVar[Grant]] = contextvars.ContextVar("holdfast grant")
 
 
+class GrantScope:
+    """Makes a grant the result of `current_grant` inside a `with` block.
+
+    A class, because `contextlib.contextmanager` assigns to the body's exception, which may be frozen.
+    """
+
+    def __init__(self, grant: Grant) -> None:
+        self._grant = grant
+
+    def __enter__(self) -> None:
+        self._token = running_grant.set(self._grant)
+
+    def __exit__(self, *_: object) -> None:
+        running_grant.reset(self._token)
+
+
 def current_grant() -> Grant:
     """Return the grant of the innermost running `once` or `locked` function.
 
@@ -96,11 +112,8 @@ def wrap_coroutine_in_lock(
                     warn_if_in_doubt(error)
                     return None
                 raise
-            before = running_grant.set(grant)
-            try:
+            with GrantScope(grant):
                 return await function(*args, **kwargs)
-            finally:
-                running_grant.reset(before)
 
     return run
 
@@ -128,11 +141,8 @@ def wrap_function_in_lock(
                     warn_if_in_doubt(error)
                     return None
                 raise
-            before = running_grant.set(grant)
-            try:
+            with GrantScope(grant):
                 return function(*args, **kwargs)
-            finally:
-                running_grant.reset(before)
 
     return run
 
@@ -155,7 +165,7 @@ class KeyTemplates:
         templates: str | Sequence[str],
         to_text: Callable[[Any], str] = str,
     ) -> None:
-        self._lua_tostring = to_text
+        self._to_text = to_text
         self._name = function_name(function)
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters
@@ -238,7 +248,7 @@ class KeyTemplates:
             raise ValueError(
                 f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
             )
-        text = self._lua_tostring(value)
+        text = self._to_text(value)
         if not text:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:

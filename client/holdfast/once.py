@@ -17,7 +17,12 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import check_retain, store_result
-from holdfast.decorator import KeyTemplates, function_name, is_coroutine_or_generator, running_grant
+from holdfast.decorator import (
+    GrantScope,
+    KeyTemplates,
+    function_name,
+    is_coroutine_or_generator,
+)
 from holdfast.errors import (
     AlreadyDone,
     BadRequest,
@@ -121,10 +126,10 @@ class OnceFunction:
         self._lock_keys = KeyTemplates(function, further) if further else None
         self._digest = ArgumentHasher(function, options.pop("payload", None))
         self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
-        self._no_effect_exception_types = _parse_no_effect_exceptions(options.pop("no_effect", ()))
+        self._no_effect_errors = _parse_no_effect_exceptions(options.pop("no_effect", ()))
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         self._lock_keywords = options
-        self._async_options = self._make_attempt_options_factory(lock_options(options))
+        self._async_options = self._make_options_factory(lock_options(options))
         self._scope = classes_in_defining_scopes(function)
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(
@@ -136,29 +141,21 @@ class OnceFunction:
     def call(self, client: BlockingLocks, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Make one call of a blocking function."""
         keys, digest, codec = self._prepare(args, kwargs)
+        options = self._blocking_options_factory(digest)
         grant = None
         try:
-            with (
-                _trace_call(keys) as span,
-                client._lock_with(keys, self._blocking_options_factory(digest)) as grant,
-            ):
-                before = running_grant.set(grant)
-                try:
+            with _trace_call(keys) as span, client._lock_with(keys, options) as grant:
+                with GrantScope(grant):
                     result = NOT_DONE
                     if grant._recovering is not None:
-                        result = self._validate_recovered_result(
-                            grant, self._call_recover(args, kwargs)
-                        )
-                    if span is not None:
-                        _set_span_outcome(span, result)
+                        result = self._check_recovered(grant, self._call_recover(args, kwargs))
+                    _set_span_outcome(span, result)
                     if result is NOT_DONE:
                         try:
                             result = self._function(*args, **kwargs)
-                        except self._no_effect_exception_types:
+                        except self._no_effect_errors:
                             grant._outcome = "no_effect"
                             raise
-                finally:
-                    running_grant.reset(before)
                 grant._raise_if_lost()  # a forked child has no event loop that could raise it
                 text = self._encode(codec, grant, result)
                 grant._runner.run(store_result(grant, text, self._retain_ms))
@@ -178,23 +175,19 @@ class OnceFunction:
         try:
             with _trace_call(keys) as span:
                 async with lock as grant:
-                    before = running_grant.set(grant)
-                    try:
+                    with GrantScope(grant):
                         result = NOT_DONE
                         if grant._recovering is not None:
                             found = self._call_recover(args, kwargs)
                             found = await found if inspect.isawaitable(found) else found
-                            result = self._validate_recovered_result(grant, found)
-                        if span is not None:
-                            _set_span_outcome(span, result)
+                            result = self._check_recovered(grant, found)
+                        _set_span_outcome(span, result)
                         if result is NOT_DONE:
                             try:
                                 result = await self._function(*args, **kwargs)
-                            except self._no_effect_exception_types:
+                            except self._no_effect_errors:
                                 grant._outcome = "no_effect"
                                 raise
-                    finally:
-                        running_grant.reset(before)
                     await store_result(grant, self._encode(codec, grant, result), self._retain_ms)
                     return result
         except (AlreadyDone, BadRequest) as refusal:
@@ -230,13 +223,9 @@ class OnceFunction:
     def _blocking_options_factory(self) -> Callable[[str], AttemptOptions]:
         from holdfast.blocking.callbacks import ThreadedCallback  # that package imports this module
 
-        return self._make_attempt_options_factory(
-            lock_options(self._lock_keywords, run=ThreadedCallback)
-        )
+        return self._make_options_factory(lock_options(self._lock_keywords, run=ThreadedCallback))
 
-    def _make_attempt_options_factory(
-        self, options: LockOptions
-    ) -> Callable[[str], AttemptOptions]:
+    def _make_options_factory(self, options: LockOptions) -> Callable[[str], AttemptOptions]:
         """Return a function that adds the digest of a call to `options`."""
         values = [getattr(options, each.name) for each in fields(options)]
         values.append(self._recover is not None)
@@ -253,7 +242,7 @@ class OnceFunction:
         args, kwargs = _build_recover_call_arguments(self._recover, bound)
         return self._recover(*args, **kwargs)
 
-    def _validate_recovered_result(self, grant: Grant, found: Any) -> Any:
+    def _check_recovered(self, grant: Grant, found: Any) -> Any:
         # A slow `recover` may have outlived the lease, and another worker may have run the body since.
         grant._raise_if_lost()
         if not found and self._codec.encode_json_if_lossless(found) is None:
@@ -301,7 +290,8 @@ def _trace_call(keys: tuple[str, ...]) -> AbstractContextManager[Any]:
 
 
 def _set_span_outcome(span: Any, recovered: object) -> None:
-    span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
+    if span is not None:
+        span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
 
 
 def _canonical_key_text(value: object) -> str:
