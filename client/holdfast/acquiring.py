@@ -128,7 +128,7 @@ class Acquirer:
                     session.retire()  # a dedicated session ends with its only hold
             now = self._clock.now()
             if isinstance(response, Response) and _is_final_refusal(response):
-                if not (_is_wait_timeout(response) and now < wait_until):
+                if not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
                     raise error_from_response(response, keys)
                 self._check_open()
             else:
@@ -196,8 +196,3 @@ def _is_final_refusal(response: Response) -> bool:
     """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
     code = response.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
-
-
-def _is_wait_timeout(response: Response) -> bool:
-    """Return whether the response says that the wait for the lock timed out."""
-    return response.code == wire.Code.WAIT_TIMEOUT

@@ -90,22 +90,17 @@ def _require_held_session(grant: Grant) -> Session:
 
 
 async def _raise_refusal(session: Session, grant: Grant, response: Response) -> NoReturn:
-    _mark_lost_if_ended(session, grant, response)
-    await asyncio.sleep(
-        0
-    )  # delivers the cancellation of the body, whose block then raises LockLost
+    if response.code == wire.Code.NOT_HELD:
+        ended = str(response.body.get("ended") or "over")
+        if ended == "forced":
+            session.handle_forced_release(grant.token)
+        else:
+            reason = f"the cluster reports the hold as {ended}"
+            session.mark_lost(grant, LossCode.SESSION_ENDED, reason)
+    # This delivers the cancellation of the body, whose block then raises LockLost.
+    await asyncio.sleep(0)
     grant._raise_if_lost()
     raise error_from_response(response, grant.keys)
-
-
-def _mark_lost_if_ended(session: Session, grant: Grant, response: Response) -> None:
-    if response.code != wire.Code.NOT_HELD:
-        return
-    ended = str(response.body.get("ended") or "over")
-    if ended == "forced":
-        session.handle_forced_release(grant.token)
-    else:
-        session.mark_lost(grant, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
 
 
 class SharedGrant(Grant):

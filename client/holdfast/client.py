@@ -152,9 +152,7 @@ class AsyncClient(ClusterCalls):
         self._clock = self._ports.clock
         self._is_closed = False
         self._make_grant = make_grant
-        self._taskless_holder = (
-            ThreadHolderIdentity()
-        )  # the holder for calls from outside of any task
+        self._taskless_holder = ThreadHolderIdentity()  # for calls from outside of any task
         self._init_process_state(self._ports.transport or _transport(settings, self._ports))
         forks.register_for_fork_reset(self)
 

@@ -70,11 +70,10 @@ class Database:
         """
         if isinstance(target, str) and "://" not in target and target != ":memory:":
             target = Path(target)
-        url = (
-            _sqlite_url_for_path(target)
-            if isinstance(target, Path)
-            else make_url(normalize_sql_url(target))
-        )
+        if isinstance(target, Path):
+            url = URL.create("sqlite", database=str(target.absolute()))
+        else:
+            url = make_url(normalize_sql_url(target))
         self.dialect: Final[str] = url.get_backend_name()
         if self.dialect not in DIALECTS:
             raise NotImplementedError(
@@ -126,10 +125,6 @@ class Database:
                 raise
             _commit_or_raise_unknown(transaction)
             return result
-
-
-def _sqlite_url_for_path(path: Path) -> URL:
-    return URL.create("sqlite", database=str(path.absolute()))
 
 
 def _commit_or_raise_unknown(transaction: RootTransaction) -> None:

@@ -378,10 +378,8 @@ class Client(BlockingClusterCalls):
 
     def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""
-        thread = self._thread
-        return (
-            None if self._is_closed or thread is None or not thread.is_in_this_process else thread
-        )
+        thread = None if self._is_closed else self._thread
+        return thread if thread is not None and thread.is_in_this_process else None
 
     def __reduce__(self) -> tuple[type[Client], tuple[Settings, Callable[[], Ports]]]:
         """Pickle only the settings, so that unpickling creates a separate client without any holds."""

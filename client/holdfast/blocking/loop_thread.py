@@ -212,13 +212,11 @@ class CrossThreadCall:
         """Cancel the task, or undo its result, because the calling thread was interrupted."""
         task = self._task
         if task is None:
-            return self.fail_as_closed()  # it was interrupted before the loop had started the call
-        if task.cancel() or task.cancelled() or task.exception() is not None:
-            return None
-        work = self._undo_result(task.result())
-        if work is not None:
-            self._undo_task = asyncio.get_running_loop().create_task(work)
-        return None
+            self.fail_as_closed()  # it was interrupted before the loop had started the call
+        elif not (task.cancel() or task.cancelled()) and task.exception() is None:
+            work = self._undo_result(task.result())
+            if work is not None:
+                self._undo_task = asyncio.get_running_loop().create_task(work)
 
     def fail_as_closed(self) -> None:
         """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""

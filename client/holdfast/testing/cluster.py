@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.blocking import Client
 from holdfast.blocking.callbacks import wrap_threaded_callback
-from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, Settings, settings_of
+from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, settings_of
 from holdfast.options import build_hooks
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
@@ -76,7 +76,8 @@ class Cluster:
         Returns:
             A client like that of `holdfast.connect`.
         """
-        settings = _build_settings(ttl, owner, timeout, on_at_risk, on_lost)
+        hooks = build_hooks(on_at_risk, on_lost)
+        settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         link = LinkState(VirtualClock(self._time), losses=self._losses)
         client = AsyncClient(settings, self._build_client_dependencies(link))
         self._link_states[client] = link
@@ -103,8 +104,8 @@ class Cluster:
         Returns:
             A client like that of `holdfast.connect_sync`.
         """
-        hooks = wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost)
-        settings = _build_settings(ttl, owner, timeout, *hooks)
+        hooks = build_hooks(wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost))
+        settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         link = LinkState(VirtualClock(self._time), losses=self._losses)
         client = Client(settings, lambda: self._build_client_dependencies(link))
         self._link_states[client] = link
@@ -387,22 +388,3 @@ _HELD_KEYS_MAX: Final = 1_000_000
 async def _run_ready_tasks() -> None:
     for _ in range(SETTLE_TURNS):
         await asyncio.sleep(0)
-
-
-def _build_settings(
-    ttl: float,
-    owner: str | None,
-    timeout: float,
-    on_at_risk: Callable[[Grant, float], object] | None,
-    on_lost: Callable[[Grant], object] | None,
-) -> Settings:
-    return settings_of(
-        ENDPOINTS,
-        ttl=ttl,
-        owner=owner,
-        timeout=timeout,
-        encoding="json",
-        token=None,
-        tls=None,
-        hooks=build_hooks(on_at_risk, on_lost),
-    )

@@ -61,7 +61,9 @@ class LinkState:
     def cut(self) -> None:
         """Partition the client, dropping messages in both directions, including those in flight."""
         self.is_cut = True
-        self.notify_watchers()
+        for loop, event in list(self._watchers):
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(event.set)
 
     def mend(self) -> None:
         """End the client's partition."""
@@ -75,19 +77,10 @@ class LinkState:
                 return each.direction
         return None
 
-    def watch(self) -> asyncio.Event:
-        """Return an event of the running loop that is set when the client is partitioned."""
-        event = asyncio.Event()
-        self._watchers.append((asyncio.get_running_loop(), event))
-        return event
-
-    def unwatch(self, event: asyncio.Event) -> None:
-        """Unregister a partition event that `watch` returned."""
-        self._watchers = [each for each in self._watchers if each[1] is not event]
-
     async def wait_for_delivery(self, task: asyncio.Task[Any]) -> bool:
         """Wait until the task's result reaches the client; return False if a partition comes first. The task keeps running."""
-        partitioned = self.watch()
+        partitioned = asyncio.Event()
+        self._watchers.append((asyncio.get_running_loop(), partitioned))
         partition_wait = asyncio.create_task(partitioned.wait())
         try:
             await asyncio.wait({task, partition_wait}, return_when=asyncio.FIRST_COMPLETED)
@@ -97,13 +90,7 @@ class LinkState:
             return not self.is_cut
         finally:
             partition_wait.cancel()
-            self.unwatch(partitioned)
-
-    def notify_watchers(self) -> None:
-        """Set the events of all tasks that watch for a partition."""
-        for loop, event in list(self._watchers):
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(event.set)
+            self._watchers = [each for each in self._watchers if each[1] is not partitioned]
 
 
 class FaultInjectingTransport:
