@@ -77,7 +77,9 @@ def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
         )
     fence_floor = 0 if floor is None else _parse_fence_floor(floor)
     if kind == "memory":
-        return StoreAddress(url, mask_passwords(url), _memory_capabilities(url), fence_floor)
+        has_file = parse_memory_store_path(url) is not None
+        memory = capabilities.MEMORY_WITH_FILE if has_file else capabilities.MEMORY
+        return StoreAddress(url, mask_passwords(url), memory, fence_floor)
     if kind == "sqlite":
         url = normalize_sql_url(url)
         shown = mask_passwords(url)
@@ -172,14 +174,6 @@ def capabilities_of(endpoints: str | Sequence[str]) -> Capabilities:
     """
     address = parse_store_address(endpoints)
     return capabilities.CLUSTER if address is None else address.capabilities
-
-
-def _memory_capabilities(url: str) -> Capabilities:
-    return (
-        capabilities.MEMORY
-        if parse_memory_store_path(url) is None
-        else capabilities.MEMORY_WITH_FILE
-    )
 
 
 def _scheme(address: str) -> str:

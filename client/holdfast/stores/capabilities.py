@@ -278,19 +278,12 @@ def check_requirements(capabilities: Capabilities, require: str | Sequence[str])
         if has[name].strength < least.strength:
             note = capabilities.notes.get(name)
             because = f" {note}" if note else ""
-            met_by = (
-                ", ".join(each.store for each in find_stores_with_capability(name, least))
-                or "no store"
-            )
+            able = [each for each in ALL if each.values()[name].strength >= least.strength]
+            met_by = ", ".join(each.store for each in able) or "no store"
             raise Unsuitable(
                 f"{name}={least.value} is required, and {capabilities.store} gives only {name}={has[name].value}."
                 f"{because} It is given by: {met_by}."
             )
-
-
-def find_stores_with_capability(name: str, least: GuaranteeLevel) -> tuple[Capabilities, ...]:
-    """Return the stores whose capability `name` is at least at level `least`."""
-    return tuple(each for each in ALL if each.values()[name].strength >= least.strength)
 
 
 def build_comparison_rows(stores: Iterable[Capabilities]) -> list[list[str]]:

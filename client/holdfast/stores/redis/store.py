@@ -310,10 +310,7 @@ class RedisStore:
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
                 return str(await connection.read_response())
         except (RedisError, OSError, TimeoutError) as error:
-            if (
-                isinstance(error, RedisError)
-                and (known := classify_script_error(error)) is not None
-            ):
+            if isinstance(error, RedisError) and (known := classify_script_error(error)):
                 raise known from error
             raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
 

@@ -19,7 +19,7 @@ import contextlib
 import logging
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 THREADS: Final = {"postgresql": 8, "sqlite": 2}
 """Worker threads per client, by dialect, in addition to the renewal thread. SQLite allows only one writer at a time."""
@@ -109,10 +110,8 @@ class SqlStore:
         self._engine = (
             self._open_postgres(url, arguments) if is_postgres else self._open_sqlite(url)
         )
-        self._work = StoreThreadPool(
-            "store", THREADS[self.name], self._dispose_engine_after_last_pool
-        )
-        self._renewals = StoreThreadPool("renew", 1, self._dispose_engine_after_last_pool)
+        self._work = StoreThreadPool("store", THREADS[self.name], self._on_pool_closed)
+        self._renewals = StoreThreadPool("renew", 1, self._on_pool_closed)
         self._pools_left = 2
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
@@ -128,8 +127,8 @@ class SqlStore:
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
-        work = partial(session_calls.open_session, session=session, ttl_ms=ttl_ms, owner=owner)
-        left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
+        work = partial(self._transact, session_calls.open_session, session, ttl_ms, owner)
+        left_ms = await self._renewals.run(work)
         await self._renewals.run(self._delete_obsolete_rows)
         return left_ms
 
@@ -147,7 +146,7 @@ class SqlStore:
             return None
 
         try:
-            left_ms = await self._renewals.run(partial(self._transact_with_retry, work))
+            left_ms = await self._renewals.run(partial(self._transact, work))
             if left_ms is None:
                 log.warning("%s has lost a lock that it had granted", self._shown)
                 raise base.session_gone_refusal("expired")
@@ -159,22 +158,18 @@ class SqlStore:
     async def close(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
         self._granted.ended(session)
-        return await self._run(partial(session_calls.close_session, session=session))
+        return await self._run(session_calls.close_session, session)
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             if not first:
-                waits = await self._read(
-                    partial(transactions.queue_state_if_still_blocked, request=request)
-                )
+                waits = await self._read(transactions.queue_state_if_still_blocked, request)
                 if waits is not None:
                     return waits
             try:
-                outcome = await self._run(
-                    partial(transactions.acquire, request=request, first=first)
-                )
+                outcome = await self._run(transactions.acquire, request, first)
             except _DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -197,9 +192,7 @@ class SqlStore:
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         """Release a hold, recording the outcome of its work if given."""
         self._granted.released(session, token)
-        await self._run(
-            partial(endings.release_hold, session=session, token=token, outcome=outcome)
-        )
+        await self._run(endings.release_hold, session, token, outcome)
 
     async def complete(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
@@ -210,30 +203,26 @@ class SqlStore:
             self._swept_at = self._clock.now()
             self._work.submit(self._delete_obsolete_rows)
         self._granted.released(session, token)
-        return await self._run(
-            partial(endings.complete_hold, session=session, token=token, done=done, named=keys)
-        )
+        return await self._run(endings.complete_hold, session, token, done, keys)
 
     async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
-        return await self._run(partial(endings.resolve_closed_key, key=key, token=token, done=done))
+        return await self._run(endings.resolve_closed_key, key, token, done)
 
     async def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` done or in-doubt keys, sorted by key."""
-        return await self._read(
-            partial(records.list_closed_keys, prefix=prefix, by=by, after=after, limit=limit)
-        )
+        return await self._read(records.list_closed_keys, prefix, by, after, limit)
 
     async def cancel(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
         self._granted.cancelled(session, request_id)
-        return await self._run(partial(transactions.cancel, session=session, request_id=request_id))
+        return await self._run(transactions.cancel, session, request_id)
 
     async def read(self, key: str) -> LockView:
         """Return the holder, waiters and closure of one key."""
-        return (await self._read(partial(reads.read_lock_views, keys=[key])))[0]
+        return (await self._read(reads.read_lock_views, [key]))[0]
 
     async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
@@ -265,7 +254,7 @@ class SqlStore:
     async def _ensure_listening(self) -> bool:
         return self._listener is not None and await self._listener.ready()
 
-    def _dispose_engine_after_last_pool(self) -> None:
+    def _on_pool_closed(self) -> None:
         with self._pools:
             self._pools_left -= 1
             is_last = self._pools_left == 0
@@ -274,11 +263,11 @@ class SqlStore:
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()
 
-    async def _run(self, work: Callable[[Connection], T]) -> T:
-        return await self._work.run(partial(self._transact_with_retry, work))
+    async def _run(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+        return await self._work.run(partial(self._transact, work, *args))
 
-    async def _read(self, work: Callable[[Connection], T]) -> T:
-        return await self._work.run(partial(self._transact_with_retry, work, read_only=True))
+    async def _read(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+        return await self._work.run(partial(self._transact, work, *args, read_only=True))
 
     # -- connections
 
@@ -308,13 +297,16 @@ class SqlStore:
 
     # -- on a thread
 
-    def _transact_with_retry(
-        self, work: Callable[[Connection], T], *, read_only: bool = False
+    def _transact(
+        self,
+        work: Callable[[Connection, *Arguments], T],
+        *args: *Arguments,
+        read_only: bool = False,
     ) -> T:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
         for _ in range(TRANSACTION_ATTEMPTS_MAX):
             try:
-                return self._run_transaction_once(work, read_only=read_only)
+                return self._run_transaction_once(lambda c: work(c, *args), read_only=read_only)
             except _SchemaNotChecked as unchecked:
                 with self._preparing:
                     if self._database_id != unchecked.database_id:
@@ -383,7 +375,7 @@ class SqlStore:
     def _delete_obsolete_rows(self) -> None:
         """Delete obsolete rows, logging any failure instead of raising it."""
         try:
-            self._transact_with_retry(sweeping.delete_expired_rows_if_due)
+            self._transact(sweeping.delete_expired_rows_if_due)
         except (NotSent, NoResponse, Refusal, SQLAlchemyError) as error:
             log.info("could not delete obsolete rows from the lock tables: %s", error)
 

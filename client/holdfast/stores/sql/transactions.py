@@ -29,7 +29,6 @@ from holdfast.stores import base
 from holdfast.stores.base import (
     PREVIOUS_HOLDS_RETAINED,
     Granted,
-    HolderView,
     Refusal,
     StoreAcquireRequest,
 )
@@ -89,31 +88,22 @@ def acquire(
     found = records.read_attempts_and_done_records(connection, request.keys)
     refusal = records.acquire_refusal_from_record(request, found, [each.token for each in holders])
     if refusal is not None:
-        return _store_refusal_and_dequeue(connection, request, number, refusal)
+        return _refuse(connection, request, number, refusal)
     ahead = _count_waiters_ahead(connection, request.keys, number)
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
         return _grant(
             connection, request, owner, number, free, found, known.deadline_ms - known.now
         )
+    queue_length = _longest_queue_length(ahead)
     if number is None and request.wait_ms == 0:
-        return _store_refusal_and_dequeue(
-            connection, request, None, base.key_held_refusal(holders, _longest_queue_length(ahead))
-        )
+        return _refuse(connection, request, None, base.key_held_refusal(holders, queue_length))
+    ends = [each.remaining_ms for each in holders] + [int(each.left_ms) for each in ahead]
+    blocked_ms = max(0, min(ends))  # until the first holder or earlier waiter expires
     if number is None:
-        return _enqueue_waiter(
-            connection,
-            request,
-            owner,
-            _ms_until_first_blocker_expires(holders, ahead),
-            _longest_queue_length(ahead),
-        )
-    waits = QueuedAcquireState(
-        int(number),
-        0,
-        _ms_until_first_blocker_expires(holders, ahead),
-        _longest_queue_length(ahead),
-    )
+        number = _enqueue_waiter(connection, request, owner)
+        return QueuedAcquireState(number, request.wait_ms, blocked_ms, queue_length)
+    waits = QueuedAcquireState(int(number), 0, blocked_ms, queue_length)
     return _extend_or_time_out_wait(connection, request, waits, first)
 
 
@@ -168,13 +158,6 @@ def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
     return max((int(each.waiters) for each in ahead), default=0)
 
 
-def _ms_until_first_blocker_expires(
-    holders: Iterable[HolderView], ahead: Iterable[Row[Any]]
-) -> int | None:
-    ends = [each.remaining_ms for each in holders] + [int(each.left_ms) for each in ahead]
-    return max(0, min(ends)) if ends else None
-
-
 def _grant(
     connection: Connection,
     request: StoreAcquireRequest,
@@ -196,31 +179,29 @@ def _grant(
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
     granted = Granted(token, request.keys, int(remaining_ms), previous, horizon, recovering)
     outcome = outcomes.encode_grant(granted)
-    if number is None:
-        outcomes.insert_request(connection, request, "granted", token=token, outcome=outcome)
-    else:
-        connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request_outcome(
-            connection, request, state="granted", token=token, outcome=outcome
-        )
+    _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
     return granted
 
 
-def _store_refusal_and_dequeue(
+def _refuse(
     connection: Connection, request: StoreAcquireRequest, number: int | None, refusal: Refusal
 ) -> Refusal:
     """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
-    if number is None:
-        outcomes.insert_request(
-            connection, request, "refused", outcome=outcomes.encode_refusal(refusal)
-        )
-    else:
-        connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request_outcome(
-            connection, request, state="refused", outcome=outcomes.encode_refusal(refusal)
-        )
+    _store_outcome(connection, request, number, "refused", outcome=outcomes.encode_refusal(refusal))
+    if number is not None:
         notify_first_waiters(connection, request.keys)
     return refusal
+
+
+def _store_outcome(
+    connection: Connection, request: StoreAcquireRequest, number: int | None, state: str, **row: Any
+) -> None:
+    """Record how a request was decided, and dequeue it if it waited under `number`."""
+    if number is None:
+        outcomes.insert_request(connection, request, state, **row)
+    else:
+        connection.execute(delete(queue).where(queue.c.number == number))
+        outcomes.update_request_outcome(connection, request, state=state, **row)
 
 
 def _write_hold(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
@@ -235,26 +216,16 @@ def _write_hold(connection: Connection, request: StoreAcquireRequest, owner: str
     return int(taken.scalars().all()[0])
 
 
-def _enqueue_waiter(
-    connection: Connection,
-    request: StoreAcquireRequest,
-    owner: str | None,
-    blocked_ms: int | None,
-    before: int,
-) -> QueuedAcquireState:
+def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
     number = _next_counter_value(connection, "number")
     names = json.dumps(request.keys, ensure_ascii=False)
     common = {"number": number, "session": request.session, "owner": owner, "names": names}
-    connection.execute(
-        insert(queue).values(
-            [
-                {"key": key, **common, "deadline_ms": now_ms() + request.wait_ms}
-                for key in request.keys
-            ]
-        )
-    )
+    rows = [
+        {"key": key, **common, "deadline_ms": now_ms() + request.wait_ms} for key in request.keys
+    ]
+    connection.execute(insert(queue).values(rows))
     outcomes.insert_request(connection, request, "waiting", number=number)
-    return QueuedAcquireState(number, request.wait_ms, blocked_ms, before)
+    return number
 
 
 def _extend_or_time_out_wait(
@@ -272,9 +243,7 @@ def _extend_or_time_out_wait(
     ).scalar()
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
-    return _store_refusal_and_dequeue(
-        connection, request, waits.number, base.wait_timeout_refusal()
-    )
+    return _refuse(connection, request, waits.number, base.wait_timeout_refusal())
 
 
 def _next_counter_value(connection: Connection, name: str) -> int:
