@@ -55,11 +55,7 @@ def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
         call = get_route_name(request)
         if call is not None:
             reject_cross_origin(request.headers)
-            identity = (
-                UNRESTRICTED_IDENTITY
-                if access is None
-                else authenticate_request(access, request, call)
-            )
+            identity = authenticate_request(access, request, call)
             request[IDENTITY_REQUEST_KEY] = identity
             rule = rights.ROUTE_ACCESS_RULES.get(call)
             if rule is not None and rule.audited:
@@ -72,14 +68,16 @@ def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
     return check_access
 
 
-def authenticate_request(access: IdentityRegistry, request: web.Request, call: str) -> Identity:
+def authenticate_request(
+    access: IdentityRegistry | None, request: web.Request, call: str
+) -> Identity:
     """Return the identity behind a request's credentials, or the anonymous identity for a public route.
 
     Raises:
         Problem: The credentials are missing or unknown (401).
     """
     rule = rights.ROUTE_ACCESS_RULES.get(call)
-    if rule is not None and rule.scope is rights.AccessScope.NOBODY:
+    if access is None or (rule is not None and rule.scope is rights.AccessScope.NOBODY):
         return UNRESTRICTED_IDENTITY
     if access.metrics_open and call == "GET /metrics":
         return UNRESTRICTED_IDENTITY

@@ -127,11 +127,7 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
     if right is None:
         return
     if rule.scope is AccessScope.ALL:
-        if not all(
-            identity.can_access_all_keys(each)
-            for each in (right, rule.additional_right)
-            if each is not None
-        ):
+        if not is_authorized_for_all_keys(identity, call):
             raise build_forbidden_error()
     elif not identity.has_right_on_any_key(right) or (
         keys is not None and not all(identity.can_access(right, key) for key in keys)

@@ -186,6 +186,19 @@ async def read_body_rejecting_query(request: web.Request, decode: Callable[..., 
     return await read_body(request, decode)
 
 
+async def read_query_or_body(
+    request: web.Request,
+    allowed: frozenset[str],
+    parse: Callable[[dict[str, str]], B],
+    decode: Callable[..., B],
+) -> tuple[B, queries.Consistency]:
+    """Return the arguments and consistency of a read: from the body of a POST, or else from the query."""
+    is_post = request.method == hdrs.METH_POST
+    values = parse_query(request, queries.CONSISTENCY_PARAMETERS if is_post else allowed)
+    consistency = queries.parse_consistency(values)
+    return await read_body(request, decode) if is_post else parse(values), consistency
+
+
 async def read_body(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode a JSON or msgpack request body, enforcing the size and time limits."""
     headers = request.headers

@@ -19,9 +19,8 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
-    parse_consistency,
     parse_query,
-    read_body,
+    read_query_or_body,
 )
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 
@@ -47,29 +46,18 @@ class HistoryHandlers:
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes for lock history, explanations and export."""
         return [
-            web.get("/v1/locks/explain", self.explain_from_query),
-            define_post_route("/v1/locks/explain", self.explain_from_body),
-            web.get("/v1/history", self.get_history_from_query),
+            web.get("/v1/locks/explain", self.explain_lock),
+            define_post_route("/v1/locks/explain", self.explain_lock),
+            web.get("/v1/history", self.read_history),
             define_post_route("/v1/history/read", self.read_history),
             web.get("/v1/history/export", self.export_event_log, allow_head=False),
         ]
 
-    async def explain_from_query(self, request: web.Request) -> web.Response:
-        """Explain the current state of the lock named in the query string."""
-        values = parse_query(request, queries.EXPLAIN_PARAMETERS)
-        consistency = queries.parse_consistency(values)
-        body = bodies.ExplainBody(queries.require_parameter(values, "key"))
-        return await self._respond_with_explanation(request, body, consistency)
-
-    async def explain_from_body(self, request: web.Request) -> web.Response:
-        """Explain the current state of the lock named in the request body."""
-        consistency = parse_consistency(request)
-        body = await read_body(request, bodies.decode_explain)
-        return await self._respond_with_explanation(request, body, consistency)
-
-    async def _respond_with_explanation(
-        self, request: web.Request, body: bodies.ExplainBody, consistency: queries.Consistency
-    ) -> web.Response:
+    async def explain_lock(self, request: web.Request) -> web.Response:
+        """Return who holds a key, and what blocks each waiter."""
+        body, consistency = await read_query_or_body(
+            request, queries.EXPLAIN_PARAMETERS, _parse_explain_query, bodies.decode_explain
+        )
         context = self._context
         node, shown_max = context.node, context.limits.waiters_shown_max
         key = operations.parse_explain_request(body)
@@ -88,23 +76,11 @@ class HistoryHandlers:
         found = await context.run_in_time_slice(explanation)
         return build_response(request, context.add_lag_if_local_read(found, consistency))
 
-    async def get_history_from_query(self, request: web.Request) -> web.Response:
-        """Respond with a page of history for the lock named in the query string."""
-        values = parse_query(request, queries.HISTORY_PARAMETERS)
-        consistency = queries.parse_consistency(values)
-        return await self._respond_with_history(
-            request, queries.parse_history_query(values), consistency
-        )
-
     async def read_history(self, request: web.Request) -> web.Response:
-        """Respond with a page of history for the lock named in the request body."""
-        consistency = parse_consistency(request)
-        body = await read_body(request, bodies.decode_history)
-        return await self._respond_with_history(request, body, consistency)
-
-    async def _respond_with_history(
-        self, request: web.Request, body: bodies.HistoryBody, consistency: queries.Consistency
-    ) -> web.Response:
+        """Return a page of the events of one key."""
+        body, consistency = await read_query_or_body(
+            request, queries.HISTORY_PARAMETERS, queries.parse_history_query, bodies.decode_history
+        )
         context, node = self._context, self._context.node
         read = operations.parse_history_request(body, context.limits.list_limit_max)
         identity = get_identity(request)
@@ -153,3 +129,7 @@ class HistoryHandlers:
         except SlowReaderError:
             stream.abort()
         return stream.response
+
+
+def _parse_explain_query(values: dict[str, str]) -> bodies.ExplainBody:
+    return bodies.ExplainBody(queries.require_parameter(values, "key"))

@@ -27,10 +27,9 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
-    parse_consistency,
     parse_query,
-    read_body,
     read_body_rejecting_query,
+    read_query_or_body,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
@@ -56,11 +55,11 @@ class LockHandlers:
             define_post_route("/v1/locks/late-write", self.report_late_write),
             define_post_route("/v1/locks/force-release", self.force_release),
             define_post_route("/v1/locks/resolve", self.reopen_key_or_mark_done),
-            define_post_route("/v1/locks/read", self.list_locks_from_body),
+            define_post_route("/v1/locks/read", self.list_locks),
             web.get("/v1/locks", self.list_locks),
             web.get("/v1/locks/check", self.check_token_holds_lock),
-            web.get("/v1/closed", self.list_closed_keys_from_query),
-            define_post_route("/v1/closed/read", self.list_closed_keys_from_body),
+            web.get("/v1/closed", self.list_closed_keys),
+            define_post_route("/v1/closed/read", self.list_closed_keys),
         ]
 
     # Client requests
@@ -141,23 +140,10 @@ class LockHandlers:
     # Reads
 
     async def list_locks(self, request: web.Request) -> web.Response:
-        """Respond with the lock or the page of locks selected by the query string."""
-        values = parse_query(request, queries.LOCKS_PARAMETERS)
-        consistency = queries.parse_consistency(values)
-        return await self._respond_with_locks(
-            request, queries.parse_locks_query(values), consistency
+        """Return the state of one lock, or a page of the locks in use."""
+        body, consistency = await read_query_or_body(
+            request, queries.LOCKS_PARAMETERS, queries.parse_locks_query, bodies.decode_read
         )
-
-    async def list_locks_from_body(self, request: web.Request) -> web.Response:
-        """Respond with the lock or the page of locks selected by the request body."""
-        consistency = parse_consistency(request)
-        return await self._respond_with_locks(
-            request, await read_body(request, bodies.decode_read), consistency
-        )
-
-    async def _respond_with_locks(
-        self, request: web.Request, body: bodies.ReadLocksBody, consistency: queries.Consistency
-    ) -> web.Response:
         context = self._context
         node, shown_max = context.node, context.limits.waiters_shown_max
         read = operations.parse_read_locks_request(body, context.limits.list_limit_max)
@@ -201,26 +187,14 @@ class LockHandlers:
             lambda machine: views.TokenCheckView(machine.is_key_held_by_token(key, token)),
         )
 
-    async def list_closed_keys_from_query(self, request: web.Request) -> web.Response:
-        """Respond with a page of closed keys (delayed, in doubt or done) selected by the query string."""
-        values = parse_query(request, queries.CLOSED_PARAMETERS)
-        consistency = queries.parse_consistency(values)
-        return await self._respond_with_closed_keys(
-            request, queries.parse_closed_keys_query(values), consistency
+    async def list_closed_keys(self, request: web.Request) -> web.Response:
+        """Return a page of the keys that are done, in doubt or delayed."""
+        body, consistency = await read_query_or_body(
+            request,
+            queries.CLOSED_PARAMETERS,
+            queries.parse_closed_keys_query,
+            bodies.decode_closed,
         )
-
-    async def list_closed_keys_from_body(self, request: web.Request) -> web.Response:
-        """Respond with a page of closed keys (delayed, in doubt or done) selected by the request body."""
-        consistency = parse_consistency(request)
-        body = await read_body(request, bodies.decode_closed)
-        return await self._respond_with_closed_keys(request, body, consistency)
-
-    async def _respond_with_closed_keys(
-        self,
-        request: web.Request,
-        body: bodies.ListClosedKeysBody,
-        consistency: queries.Consistency,
-    ) -> web.Response:
         context = self._context
         read = operations.parse_closed_keys_request(body, context.limits.list_limit_max)
         prefixes = get_readable_prefixes(get_identity(request), read.prefix)

@@ -45,7 +45,7 @@ from holdfast_coordinator.http.routes.overview_views import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from holdfast.table import Machine
     from holdfast.table.records import Session
@@ -116,21 +116,24 @@ class OverviewHandlers:
         body = await read_body(request, bodies.decode_sessions)
         read = operations.parse_sessions_request(body, context.limits.list_limit_max)
         get_readable_prefixes(identity, "")
-        if read.token is None and read.session_ref is None:
-            scan = TopSessionsSearch(_create_owner_prefix_filter(read.owner, identity), read.limit)
-            return build_response(
-                request,
-                await context.scan(scan, consistency, self._create_session_page_builder(identity)),
-            )
-        shown_max = context.limits.waiters_shown_max
+        is_listing = read.token is None and read.session_ref is None
+        shown_max = ITEMS_PER_SESSION_MAX if is_listing else context.limits.waiters_shown_max
+
+        def matches(session: Session) -> bool:
+            if not is_listing:
+                return context.node.session_ref(session.id) == read.session_ref
+            owner = resolve_session_owner(session) or ""
+            return owner.startswith(read.owner) and _can_see_session(identity, session)
+
+        def page(machine: Machine, scan: TopSessionsSearch) -> SessionRows:
+            return self._build_session_rows(machine, identity, scan.found, shown_max)
+
+        if is_listing:
+            scan = TopSessionsSearch(matches, read.limit)
+            return build_response(request, await context.scan(scan, consistency, page))
         if read.session_ref is not None and read.session_ref not in self._refs:
-            scan = TopSessionsSearch(
-                self._create_session_ref_filter(read.session_ref), 1, SESSION_REFS_PER_STEP
-            )
-            page = await context.scan(
-                scan, consistency, self._create_session_page_builder(identity, shown_max)
-            )
-            return build_response(request, page)
+            scan = TopSessionsSearch(matches, 1, SESSION_REFS_PER_STEP)
+            return build_response(request, await context.scan(scan, consistency, page))
 
         def read_table(machine: Machine) -> SessionRows:
             name = self._refs.get(read.session_ref or "")
@@ -142,13 +145,6 @@ class OverviewHandlers:
             )
 
         return await context.read(request, consistency, read_table)
-
-    def _create_session_page_builder(
-        self, identity: Identity, shown_max: int = ITEMS_PER_SESSION_MAX
-    ) -> Callable[[Machine, TopSessionsSearch], SessionRows]:
-        return lambda machine, scan: self._build_session_rows(
-            machine, identity, scan.found, shown_max
-        )
 
     def _build_session_rows(
         self, machine: Machine, identity: Identity, names: Iterable[str], shown_max: int
@@ -165,10 +161,6 @@ class OverviewHandlers:
             self._refs.popitem(last=False)
         return SessionRows(rows)
 
-    def _create_session_ref_filter(self, wanted: str) -> Callable[[Session], bool]:
-        session_ref = self._context.node.session_ref
-        return lambda session: session_ref(session.id) == wanted
-
     async def get_health_findings(self, request: web.Request) -> web.Response:
         """Respond with the health problems that this node can detect by itself."""
         parse_query(request, queries.NO_PARAMETERS)
@@ -180,13 +172,6 @@ class OverviewHandlers:
             for each in found
         ]
         return build_response(request, HealthFindings(report.node, views))
-
-
-def _create_owner_prefix_filter(owner: str, identity: Identity) -> Callable[[Session], bool]:
-    return lambda session: (
-        (resolve_session_owner(session) or "").startswith(owner)
-        and _can_see_session(identity, session)
-    )
 
 
 def _can_see_session(identity: Identity, session: Session) -> bool:
