@@ -115,7 +115,9 @@ def _start_process(
 
     Nothing is awaited between the two steps: if this process were killed there, the child would keep running.
     """
-    with _ignore_sigtstp():
+    # The child inherits this, so Ctrl-Z cannot suspend it. A suspended child would block every waiter while its lease is
+    # renewed, and the shell cannot resume a group that it did not start.
+    with _ignore_signal(signal.SIGTSTP):
         process = subprocess.Popen(command, env=dict(environment), process_group=0)  # noqa: S603 - what the user typed
     watchdog.watch(process.pid)
     return process
@@ -128,20 +130,6 @@ async def _terminate_group(group: int, ended: asyncio.Future[int], grace: float)
     # Kill the group even if the child has exited: its descendants have lost the lock too.
     signal_group(group, signal.SIGKILL)
     await ended
-
-
-@contextlib.contextmanager
-def _ignore_sigtstp() -> Iterator[None]:
-    """Ignore SIGTSTP during the block, so that Ctrl-Z cannot suspend a child started in it.
-
-    A suspended child would block every waiter while its lease is renewed, and the shell cannot resume a group that it
-    did not start.
-    """
-    before = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTSTP, before)
 
 
 @contextlib.contextmanager
@@ -172,9 +160,15 @@ def _is_foreground(group: int) -> bool:
 
 def _set_foreground(group: int) -> None:
     # In the background, tcsetpgrp would suspend this process unless SIGTTOU is ignored.
-    before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    # An OSError means that the group has ended already, or the terminal is gone.
+    with _ignore_signal(signal.SIGTTOU), contextlib.suppress(OSError):
+        os.tcsetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0, group)
+
+
+@contextlib.contextmanager
+def _ignore_signal(number: signal.Signals) -> Iterator[None]:
+    before = signal.signal(number, signal.SIG_IGN)
     try:
-        with contextlib.suppress(OSError):  # the group has ended already, or the terminal is gone
-            os.tcsetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0, group)
+        yield
     finally:
-        signal.signal(signal.SIGTTOU, before)
+        signal.signal(number, before)

@@ -322,14 +322,18 @@ class HttpReplacementApi(PollTimer):
 
     async def reload(self, node: str) -> str | None:
         """Make a node reload cluster.yml; return its error message, or None on success."""
-        status, payload = await self._request("POST", node, f"{wire.API_PREFIX}/cluster/reload")
-        return None if status == 200 else _error_detail(status, payload)
+        return await self._post(node, "reload")
 
     async def admit(self, by: str, node: str) -> str | None:
         """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
-        path = f"{wire.API_PREFIX}/cluster/replace-node"
-        status, payload = await self._request("POST", by, path, {"node": node})
-        return None if status == 200 else _error_detail(status, payload)
+        return await self._post(by, "replace-node", {"node": node})
+
+    async def _post(self, node: str, action: str, body: dict[str, Any] | None = None) -> str | None:
+        """Send an administrative request to one node. Return why it failed, or None."""
+        path = f"{wire.API_PREFIX}/cluster/{action}"
+        status, payload = await self._request("POST", node, path, body)
+        fallback = f"the node returned HTTP {status}" if status else "the node does not respond"
+        return None if status == 200 else str(payload.get("detail", fallback))
 
     async def is_listening(self, address: str) -> bool:
         """Return whether `address` accepts TCP connections."""
@@ -354,14 +358,6 @@ class HttpReplacementApi(PollTimer):
                 return response.status, await response.json(content_type=None)
         except (aiohttp.ClientError, TimeoutError, ValueError):
             return 0, {}
-
-
-def _error_detail(status: int, payload: Mapping[str, Any]) -> str:
-    return str(
-        payload.get(
-            "detail", f"the node returned HTTP {status}" if status else "the node does not respond"
-        )
-    )
 
 
 async def replace_over_http(

@@ -213,13 +213,11 @@ def _resolve_log_settings(path: Path, raw: LogSettings, environ: Mapping[str, st
 
 
 def _validate_access(path: Path, raw: ClusterFile) -> IdentityRegistry | None:
-    tls = raw.http_tls
+    if raw.access is None:
+        return None
+    has_ca = raw.http_tls is not None and raw.http_tls.ca is not None
     try:
-        if raw.access is None:
-            return None
-        return access.parse_access(
-            raw.access, by_certificate=tls is not None and tls.ca is not None
-        )
+        return access.parse_access(raw.access, by_certificate=has_ca)
     except AccessConfigError as error:
         raise ConfigError(path, f"$.access{error.where}", str(error)) from None
 

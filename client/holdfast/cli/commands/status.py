@@ -96,9 +96,7 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
             name = names.get(url, "-")
             table.add_row(url, name, "unreachable", "-", "-")
             members.pop(name, None)
-    for (
-        node
-    ) in members.values():  # members that were not polled, as the best informed node sees them
+    for node in members.values():  # not polled: shown as the best informed node sees them
         table.add_row(node.http or "-", node.name, node.state, "-", "-")
     create_console().print(table)
     for view in views.values():

@@ -81,26 +81,13 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     print_warnings(warnings)
     if as_json:
         names = [node.name for node in nodes]
-        payload = {
-            "cluster": loaded.cluster,
-            "nodes": names,
-            "survives": loaded.failures_tolerated,
-            "ok": True,
-        }
-        print_json({**payload, "warnings": warnings})
+        payload = {"cluster": loaded.cluster, "nodes": names, "survives": loaded.failures_tolerated}
+        print_json({**payload, "ok": True, "warnings": warnings})
         return
-    click.echo(
-        f"{path} is good: cluster {loaded.cluster} with {_format_node_count(len(nodes))}, "
-        f"{_format_fault_tolerance(loaded.failures_tolerated)}"
-    )
+    count = "1 node" if len(nodes) == 1 else f"{len(nodes)} nodes"
+    spare = loaded.failures_tolerated
+    tolerance = f"survives the loss of {spare}" if spare else "not available when a node is lost"
+    click.echo(f"{path} is good: cluster {loaded.cluster} with {count}, {tolerance}")
     for node in nodes:
         addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)
         click.echo(f"  {node.name}: {addresses}")
-
-
-def _format_node_count(nodes: int) -> str:
-    return "1 node" if nodes == 1 else f"{nodes} nodes"
-
-
-def _format_fault_tolerance(nodes: int) -> str:
-    return f"survives the loss of {nodes}" if nodes else "not available when a node is lost"

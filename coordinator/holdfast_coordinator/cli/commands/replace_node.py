@@ -64,20 +64,12 @@ def replace_node(
       2   no such node
       69  no node responded, or there is no leader
     """
-    if config_path is not None:
-        _plan_and_run_node_replacement(node, config_path, frozenset(without), wait_seconds, as_json)
+    if config_path is None:
+        payload = asyncio.run(post_or_exit(endpoints, "replace-node", {"node": node}))
+        message = f"{node} is admitted and will become a voter once it has caught up"
+        print_json(payload) if as_json else click.echo(message)
         return
-    payload = asyncio.run(post_or_exit(endpoints, "replace-node", {"node": node}))
-    print_json(payload) if as_json else click.echo(
-        f"{node} is admitted and will become a voter once it has caught up"
-    )
-
-
-def _plan_and_run_node_replacement(
-    node: str, config_path: Path, without: frozenset[str], wait_seconds: float, as_json: bool
-) -> None:
-    config = load_config(config_path)
-    plan = plan_replacement(config, node, without)
+    plan = plan_replacement(load_config(config_path), node, frozenset(without))
     with exit_on_exception(UnsafeReplacementError):
         asyncio.run(replace_over_http(plan, wait_seconds, print_notice if as_json else click.echo))
     if as_json:
