@@ -44,7 +44,7 @@ def fill_store(url: str) -> None:
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
     with engine.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)

@@ -528,7 +528,7 @@ class AsyncClient(ClusterCalls):
         record.token = grant.token
         return True
 
-    async def _release_manual_grant_by_key(self, key: str, holder: object) -> bool:
+    async def _undo_manual_acquire(self, key: str, holder: object) -> bool:
         grant = self._holds.find_manual_grant(key, holder)
         return grant is not None and await self._release_unused(grant)
 

@@ -327,7 +327,7 @@ class ClusterCalls:
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force_release_tokens([token], request, Forced((), 0))
+            return await self._force_tokens([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused(
@@ -335,20 +335,18 @@ class ClusterCalls:
             )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force_release_tokens(tokens[:1], request, Forced((), 0))
+            return await self._force_tokens(tokens[:1], request, Forced((), 0))
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
         while tokens:
-            ended = await self._force_release_tokens(tokens, request, ended)
+            ended = await self._force_tokens(tokens, request, ended)
             newest = newest or ended.floor
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
 
-    async def _force_release_tokens(
-        self, tokens: list[int], request: Request, before: Forced
-    ) -> Forced:
+    async def _force_tokens(self, tokens: list[int], request: Request, before: Forced) -> Forced:
         """Force-release each token with its own request, and merge the results into `before`."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None

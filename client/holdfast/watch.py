@@ -163,7 +163,7 @@ class Watch:
         try:
             records = await feed.read(IDLE_TIMEOUT_SECONDS)
         except errors.NoLongerKept as error:
-            self._restart_or_raise_on_lost_events(error.detail, error.first_revision)
+            self._handle_lost_events(error.detail, error.first_revision)
         except (NoResponse, errors.Refused):
             self._fail_over()
         else:
@@ -197,12 +197,10 @@ class Watch:
         except (NotSent, NoResponse) as failed:
             return self._source.failed(failed)
         except errors.NoLongerKept as error:
-            self._restart_or_raise_on_lost_events(error.detail, error.first_revision)
+            self._handle_lost_events(error.detail, error.first_revision)
         except errors.Refused as error:
             if self._has_begun and isinstance(error, errors.BadRequest):  # restored from a backup
-                self._restart_or_raise_on_lost_events(
-                    "the cluster's revisions restarted, as after a restore", 0
-                )
+                self._handle_lost_events("the cluster's revisions restarted, as after a restore", 0)
             elif error.status >= 429:
                 return error
             else:
@@ -226,7 +224,7 @@ class Watch:
         self._source.endpoints.failed(self._source.endpoints.current)
         self._failures += 1
 
-    def _restart_or_raise_on_lost_events(self, detail: str, first_revision: int) -> None:
+    def _handle_lost_events(self, detail: str, first_revision: int) -> None:
         self._close_feed()
         if not self._restart:
             raise errors.NoLongerKept(

@@ -34,15 +34,13 @@ def load_server_context(files: HttpsCertificateFiles) -> ssl.SSLContext:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text
     )
     certificates.load_chain(context, files.certificate, files.key)
-    _verify_and_list_hostnames(files, text)
+    _verify_hostnames(files, text)
     return context
 
 
 def read_certificate_hostnames(files: HttpsCertificateFiles) -> frozenset[str]:
     """Return the DNS names and IP addresses that the server certificate covers, or raise `CertificateError`."""
-    return _verify_and_list_hostnames(
-        files, certificates.read_pem("certificate", files.certificate)
-    )
+    return _verify_hostnames(files, certificates.read_pem("certificate", files.certificate))
 
 
 def find_certificate_warnings(
@@ -76,7 +74,7 @@ class ReloadingServerTlsContext(certificates.CertificateReloader[ssl.SSLContext]
         super().__init__(files.paths, lambda: load_server_context(files), f"node {node}, for HTTP,")
 
 
-def _verify_and_list_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
+def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]:
     """Test the server certificate with an in-memory TLS handshake and return the names that it covers.
 
     The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.

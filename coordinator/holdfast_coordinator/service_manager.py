@@ -55,7 +55,7 @@ class SystemdNotifier:
         """Notify systemd that the node is ready, and start sending watchdog pings and status changes."""
         self._status = _truncate_to_single_line(status())
         self._send(f"READY=1\nSTATUS={self._status}")
-        self._send_watchdog_and_status(is_alive, status)
+        self._send_heartbeats(is_alive, status)
 
     def stopping(self) -> None:
         """Notify systemd that the node is shutting down, and stop the watchdog pings."""
@@ -64,9 +64,7 @@ class SystemdNotifier:
             self._timer = None
         self._send("STOPPING=1\nSTATUS=stopping")
 
-    def _send_watchdog_and_status(
-        self, is_alive: Callable[[], bool], status: Callable[[], str]
-    ) -> None:
+    def _send_heartbeats(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
         if self._address is None:
             return
         words = []
@@ -79,7 +77,7 @@ class SystemdNotifier:
             self._send("\n".join(words))
         delay = self.ping_seconds or STATUS_SECONDS
         self._timer = asyncio.get_running_loop().call_later(
-            min(delay, STATUS_SECONDS), self._send_watchdog_and_status, is_alive, status
+            min(delay, STATUS_SECONDS), self._send_heartbeats, is_alive, status
         )
 
     def _send(self, words: str) -> None:

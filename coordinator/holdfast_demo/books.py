@@ -44,18 +44,18 @@ class FencedBooks:
     """Books in a `Ledger`, which checks the fence and the unique payment key in the transaction that writes."""
 
     def __init__(self, path: Path, on_refused: Callable[[Stale], object] | None = None) -> None:
-        self._get_or_open_ledger = Ledger(path, on_refused=on_refused)
+        self._ledger = Ledger(path, on_refused=on_refused)
 
     def is_captured(self, payment: str) -> bool:
         """Return whether the ledger has a capture of the payment."""
-        return self._get_or_open_ledger.payment(payment) is not None
+        return self._ledger.payment(payment) is not None
 
     def book(
         self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Call `before_write`, then book a charge or refund under the grant's fence."""
-        refund = partial(self._get_or_open_ledger.refund, refund_id=row.refund_id)
-        record = self._get_or_open_ledger.capture if row.action == "collect" else refund
+        refund = partial(self._ledger.refund, refund_id=row.refund_id)
+        record = self._ledger.capture if row.action == "collect" else refund
         before_write()
         record(
             grant,
@@ -77,11 +77,11 @@ class FencedBooks:
                 row.currency,
                 row.refund_id or "",
             )
-            for payment, action in sorted(self._get_or_open_ledger.orders())
+            for payment, action in sorted(self._ledger.orders())
             for row in (
-                [self._get_or_open_ledger.payment(payment)]
+                [self._ledger.payment(payment)]
                 if action == CAPTURE
-                else self._get_or_open_ledger.refunds(payment)
+                else self._ledger.refunds(payment)
             )
             if row is not None
         ]
@@ -89,14 +89,14 @@ class FencedBooks:
     def is_balanced(self) -> bool:
         """Return whether the ledger's debits equal its credits."""
         try:
-            self._get_or_open_ledger.check_balanced()
+            self._ledger.check_balanced()
         except Unbalanced:
             return False
         return True
 
     def close(self) -> None:
         """Close the ledger's database connections."""
-        self._get_or_open_ledger.close()
+        self._ledger.close()
 
 
 class NaiveBooks:

@@ -276,9 +276,7 @@ class DemoDirector:
         """Return whether it is useless to deliver a failed message again."""
         if outcome is Outcome.NOT_COLLECTED:
             collect = Order(order.payment, "collect")
-            return collect not in self._done[
-                "collect"
-            ] and not self._queue.count_unsettled_for_order(collect)
+            return collect not in self._done["collect"] and not self._queue.count_unsettled(collect)
         if outcome is Outcome.LOOKUP_FAILED:
             return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
         return outcome in (Outcome.DECLINED, Outcome.MISMATCH)
@@ -411,9 +409,7 @@ class DemoDirector:
     async def _kill_and_restart_the_leader(self) -> None:
         await self._wait_until(self._is_leader_kill_due)
         leader: str | None = None
-        async with holdfast.connect(
-            self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS
-        ) as client:
+        async with self._connect() as client:
             while leader is None:
                 try:
                     leader = (await client.status()).leader
@@ -435,18 +431,14 @@ class DemoDirector:
 
     async def _monitor_cluster(self) -> None:
         """Poll the status of all nodes, refresh the display, and fail if the demo stalls."""
-        async with holdfast.connect(
-            self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS
-        ) as client:
+        async with self._connect() as client:
             while True:
                 statuses = await client.statuses()
                 for name in self._cluster.names:
                     self._update_node_status(name, statuses.get(self._cluster.url(name)))
                 frozen = self.state.frozen
                 key = frozen.lock_key if frozen is not None and frozen.late_write is None else None
-                self.state.gaps.set_work_pending(
-                    self._queue.has_unsettled_for_other_keys(key), self._now()
-                )
+                self.state.gaps.set_work_pending(self._queue.has_work_besides(key), self._now())
                 self._on_change(self.state)
                 if self._now() - self._last_progress > STALL_SECONDS_MAX:
                     raise DemoError(
@@ -473,6 +465,9 @@ class DemoDirector:
         """Wake all tasks that wait for a change of the queue."""
         changed, self._queue_changed = self._queue_changed, asyncio.Event()
         changed.set()
+
+    def _connect(self) -> holdfast.AsyncClient:
+        return holdfast.connect(self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS)
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()

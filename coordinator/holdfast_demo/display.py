@@ -77,11 +77,8 @@ class ProgressDisplay:
         self._events_shown = state.event_count
         if state.settled >= self._next_progress:
             self.print_line(_format_progress(state))
-            self._next_progress = (
-                state.settled
-                - state.settled % MESSAGES_PER_PROGRESS_LINE
-                + MESSAGES_PER_PROGRESS_LINE
-            )
+            lines_due = state.settled // MESSAGES_PER_PROGRESS_LINE
+            self._next_progress = (lines_due + 1) * MESSAGES_PER_PROGRESS_LINE
 
 
 def _format_progress(state: DemoState) -> str:

@@ -40,7 +40,7 @@ class FaultInjector:
         self.gate = gate
         self.trace = DeliveryTrace()
 
-    async def report_step_and_inject_fault(self, step: Step) -> None:
+    async def reach_step(self, step: Step) -> None:
         """Report `step`, and fail if a fault is due there."""
         self.trace.steps.add(step)
         fault = await asyncio.to_thread(self.gate, self.trace.delivery, step)
@@ -62,15 +62,15 @@ class FaultInjectingProviderClient(ProviderClient):
         self._injector = injector
 
     async def _execute(self, request: Message, idempotency_key: str) -> str:
-        await self._injector.report_step_and_inject_fault(Step.BEFORE_PROVIDER)
+        await self._injector.reach_step(Step.BEFORE_PROVIDER)
         reference = await super()._execute(request, idempotency_key)
-        await self._injector.report_step_and_inject_fault(Step.AFTER_PROVIDER)
+        await self._injector.reach_step(Step.AFTER_PROVIDER)
         return reference
 
     async def _find(self, order: Order) -> str | None:
-        await self._injector.report_step_and_inject_fault(Step.BEFORE_LOOKUP)
+        await self._injector.reach_step(Step.BEFORE_LOOKUP)
         reference = await super()._find(order)
-        await self._injector.report_step_and_inject_fault(Step.AFTER_LOOKUP)
+        await self._injector.reach_step(Step.AFTER_LOOKUP)
         return reference
 
 
@@ -102,6 +102,4 @@ class FaultInjectingLedger:
         )
         await asyncio.shield(trace.write)
         in_body = Step.AFTER_PROVIDER in trace.steps
-        await self._injector.report_step_and_inject_fault(
-            Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE
-        )
+        await self._injector.reach_step(Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE)

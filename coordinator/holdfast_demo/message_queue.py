@@ -118,11 +118,11 @@ class MessageQueue:
             times.append(self._delayed[0][0])
         return min(times, default=None)
 
-    def count_unsettled_for_order(self, order: Order) -> int:
+    def count_unsettled(self, order: Order) -> int:
         """Count the unsettled messages that ask for this order."""
         return self._open_orders[order]
 
-    def has_unsettled_for_other_keys(self, lock_key: str | None) -> bool:
+    def has_work_besides(self, lock_key: str | None) -> bool:
         """Return whether any unsettled message has a lock key other than `lock_key`."""
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 

@@ -29,9 +29,7 @@ def show_summary(console: Console, summary: Summary) -> None:
     """Print the final report of the demo."""
     sections: dict[str, Iterable[RenderableType]] = {
         "Faults": _render_faults(summary),
-        "Books: amounts in minor units (number of entries)": [
-            _render_provider_ledger_totals(summary)
-        ],
+        "Books: amounts in minor units (number of entries)": [_render_totals(summary)],
         "Orders": _render_order_status_counts(summary),
         "Equal partial refunds of one payment, for example": _render_order_details(
             _find_refunds_equal_except_id(summary)
@@ -72,7 +70,7 @@ def _render_faults(summary: Summary) -> Iterator[RenderableType]:
         )
 
 
-def _render_provider_ledger_totals(summary: Summary) -> Table:
+def _render_totals(summary: Summary) -> Table:
     def cell(entries: CountAndAmount) -> str:
         return f"{entries.amount} ({entries.count})" if entries.count else "-"
 

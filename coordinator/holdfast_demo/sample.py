@@ -1,6 +1,6 @@
 """The sample messages of the demo, and the small generator that wrote them.
 
-The committed file is what `generate_sample_messages()` gives (a test compares them). To change the sample, change this file and
+The committed file is what `generate_sample()` gives (a test compares them). To change the sample, change this file and
 run `python -m holdfast_demo.sample > sample_messages.jsonl` in this folder.
 """
 
@@ -26,7 +26,7 @@ _TEST_CUSTOMERS: Final = dict.fromkeys((7, 24, 51, 83, 110), DECLINED_CUSTOMER) 
 }
 
 
-def generate_sample_messages() -> list[dict[str, object]]:
+def generate_sample() -> list[dict[str, object]]:
     """Return the collects and partial refunds of the sample, each message twice."""
     rng = random.Random(_SEED)  # noqa: S311 - a sample, not a secret  # nosec B311
     orders: list[tuple[float, dict[str, object]]] = []
@@ -49,9 +49,7 @@ def generate_sample_messages() -> list[dict[str, object]]:
 
 def sample_as_json_lines() -> str:
     """Return the sample as JSON Lines."""
-    return "".join(
-        json.dumps(order, separators=(",", ":")) + "\n" for order in generate_sample_messages()
-    )
+    return "".join(json.dumps(order, separators=(",", ":")) + "\n" for order in generate_sample())
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class Worker:
         task = asyncio.create_task(self._handle(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
-        report = DeliveryReport(delivery, *_classify_handler_outcome(task, trace))
+        report = DeliveryReport(delivery, *_classify_outcome(task, trace))
         if trace.write is not None:
             try:
                 await trace.write
@@ -76,10 +76,10 @@ class Worker:
         else:
             await self._handlers.refund(message.payment, message.order.refund_id, *terms)
         if self._injector.trace.steps:
-            await self._injector.report_step_and_inject_fault(Step.BEFORE_ACK)
+            await self._injector.reach_step(Step.BEFORE_ACK)
 
 
-def _classify_handler_outcome(
+def _classify_outcome(
     task: asyncio.Task[None], trace: injection.DeliveryTrace
 ) -> tuple[Outcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""

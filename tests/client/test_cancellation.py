@@ -46,7 +46,7 @@ async def contended(
     async def release_soon() -> None:
         for _ in range(25):
             await asyncio.sleep(0)
-        await other._release_manual_grant_by_key("k", holder)
+        await other._undo_manual_acquire("k", holder)
 
     cluster.releasing = asyncio.create_task(release_soon())  # type: ignore[attr-defined]
 

@@ -115,7 +115,7 @@ async def test_a_file_from_before_goes_on_counting_and_can_be_lifted(
     """Somebody may keep its fences in a column for small numbers. `?fence_floor=` lifts them, and sets none back."""
     engine = create_engine(f"sqlite:///{file}")
     with engine.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         connection.execute(update(schema.store).values(token=41))
     engine.dispose()
     assert await token_of(connect(), "k") == 42

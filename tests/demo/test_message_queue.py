@@ -95,15 +95,15 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
 def test_it_knows_what_is_still_asked_for() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
-    assert queue.count_unsettled_for_order(message(1).order) == 2
-    assert queue.has_unsettled_for_other_keys("customers/other")
+    assert queue.count_unsettled(message(1).order) == 2
+    assert queue.has_work_besides("customers/other")
     for _ in range(2):
         delivery = queue.take("w", 0.0)
         assert delivery is not None
         queue.ack(delivery.number, 0.0)
-    assert queue.count_unsettled_for_order(message(1).order) == 0
-    assert not queue.has_unsettled_for_other_keys("customers/other")
-    assert queue.has_unsettled_for_other_keys(None)
+    assert queue.count_unsettled(message(1).order) == 0
+    assert not queue.has_work_besides("customers/other")
+    assert queue.has_work_besides(None)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 12))

@@ -316,7 +316,7 @@ class Client(BlockingClusterCalls):
         return thread.run(
             thread.client._acquire_manual(key, wait, max_hold, holder, record),
             undo_result=lambda got: (
-                thread.client._release_manual_grant_by_key(key, holder) if got else None
+                thread.client._undo_manual_acquire(key, holder) if got else None
             ),
         )
 
@@ -443,7 +443,7 @@ class Client(BlockingClusterCalls):
             # Only the thread refers to it, so it is collected when the thread ends.
             self._local.life = life = _ThreadExitSentinel()
             weakref.finalize(
-                life, _warn_if_dead_thread_holds_locks, weakref.ref(self), holder
+                life, _warn_about_dead_thread, weakref.ref(self), holder
             ).atexit = False
         return holder
 
@@ -461,7 +461,7 @@ class _ThreadExitSentinel:
     """A thread-local sentinel whose garbage collection signals that its thread has ended."""
 
 
-def _warn_if_dead_thread_holds_locks(client_ref: weakref.ref[Client], holder: object) -> None:
+def _warn_about_dead_thread(client_ref: weakref.ref[Client], holder: object) -> None:
     client = client_ref()
     thread = None if client is None else client._thread
     if thread is not None and thread.is_in_this_process:

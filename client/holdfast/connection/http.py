@@ -155,7 +155,7 @@ class HttpTransport:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
-            raise _classify_request_error(endpoint, error, seconds) from error
+            raise _classify_failure(endpoint, error, seconds) from error
 
     async def _probe_tls(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float
@@ -217,7 +217,7 @@ class HttpTransport:
                         reply.content_type, await _read_body(reply, PROBLEM_BYTES_MAX)
                     )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _classify_request_error(endpoint, error, seconds) from error
+            raise _classify_failure(endpoint, error, seconds) from error
         raise error_from_response(
             response_from_http(reply.status, body, self._clock.now(), endpoint)
         )
@@ -285,9 +285,7 @@ def response_from_http(
     return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
-def _classify_request_error(
-    endpoint: str, error: Exception, seconds: float
-) -> NotSent | NoResponse:
+def _classify_failure(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
     if isinstance(error, connect_errors.CONNECT_ERRORS):
         return connect_errors.classify_connect_error(endpoint, error)
     if isinstance(error, TimeoutError):

@@ -163,7 +163,7 @@ class Requester:
             on_failure(outcome.message)
             if ended is not None and ended.done():
                 give_up_at = -math.inf
-            await self._fail_over_and_back_off(state, outcome, endpoint, give_up_at)
+            await self._fail_over(state, outcome, endpoint, give_up_at)
 
     async def send_waiting_acquire(
         self,
@@ -215,9 +215,7 @@ class Requester:
                     if self.clock.now() >= give_up_at:
                         _raise_retries_exhausted(state)
                 else:
-                    await self._fail_over_and_back_off(
-                        state, outcome, endpoint, give_up_at, wait_until
-                    )
+                    await self._fail_over(state, outcome, endpoint, give_up_at, wait_until)
                     endpoint = self.endpoints.current
         finally:
             for task in pending:
@@ -259,7 +257,7 @@ class Requester:
             else _failure_if_retryable(endpoint, response) or response
         )
 
-    async def _fail_over_and_back_off(
+    async def _fail_over(
         self,
         state: RetryState,
         failed: _RetryableFailure,

@@ -59,9 +59,7 @@ class StreamTransport:
         self._refused_until: dict[str, float] = {}
         self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
-        self._leader_tracker = LeaderTracker(
-            clock, self._ensure_stream, self._drain_connection_if_unwatched
-        )
+        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._drain_if_unwatched)
 
     def attempt(
         self, endpoint: str, request: Request, *, seconds: float
@@ -83,7 +81,7 @@ class StreamTransport:
     ) -> Response:
         """Open a stream to the endpoint and send one request, falling back to HTTP."""
         give_up_at = self._clock.now() + seconds
-        connection = await self._open_shared_connection(endpoint, seconds)
+        connection = await self._open_connection(endpoint, seconds)
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
             return await self._plain.attempt(endpoint, request, seconds=seconds)
@@ -97,7 +95,7 @@ class StreamTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> EventFeed:
         """Open an event feed on the stream, falling back to server-sent events."""
-        connection = self.connections.get(endpoint) or await self._open_shared_connection(
+        connection = self.connections.get(endpoint) or await self._open_connection(
             endpoint, seconds
         )
         if connection is None or not connection.can_watch:
@@ -132,9 +130,7 @@ class StreamTransport:
         await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
         await self._plain.aclose()
 
-    async def _open_shared_connection(
-        self, endpoint: str, seconds: float
-    ) -> StreamConnection | None:
+    async def _open_connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
         """Open one stream for all concurrent callers; return None if the endpoint offers none, or raise `NotSent`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
@@ -170,10 +166,10 @@ class StreamTransport:
     async def _ensure_stream(self, endpoint: str) -> bool:
         """Open a stream to the endpoint if necessary and return whether one is open; may raise `NotSent`."""
         if endpoint not in self.connections:
-            await self._open_shared_connection(endpoint, CONNECT_SECONDS_MAX)
+            await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
         return endpoint in self.connections
 
-    def _drain_connection_if_unwatched(self, endpoint: str) -> None:
+    def _drain_if_unwatched(self, endpoint: str) -> None:
         """Retire the connection to the previous endpoint, unless it still carries watches."""
         connection = self.connections.get(endpoint)
         if connection is not None and connection.has_watches:

@@ -66,7 +66,7 @@ class LockedCommand(BaseCommand):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        intercept(cls, "execute", cls._execute_then_release_lock)
+        intercept(cls, "execute", cls._run_and_release)
         intercept(cls, "handle", cls._lock_if_needed_and_handle)
 
     def lock_key(self, *_args: Any, **_options: Any) -> str:
@@ -100,7 +100,7 @@ class LockedCommand(BaseCommand):
         """
         return self._run_locked(super().execute, args, options)
 
-    def _execute_then_release_lock(
+    def _run_and_release(
         self, execute: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
     ) -> Any:
         """Release the lock only after every override of `execute` has returned, because an override may commit."""
@@ -143,9 +143,7 @@ class LockedCommand(BaseCommand):
     ) -> Any:
         stack = self._lock_stack
         if stack is None:  # called through the class: `Command.execute(command)`
-            return self._execute_then_release_lock(
-                lambda: self._run_locked(body, args, options), (), {}
-            )
+            return self._run_and_release(lambda: self._run_locked(body, args, options), (), {})
         stack.close()  # an override may run the command repeatedly, for example once per tenant
         if not self._acquire(stack, self.lock_key(*args, **options), options):
             return None
@@ -240,7 +238,7 @@ class _LockLossInterrupter:
         before = signal.getsignal(signal.SIGINT)
         if self._is_running and before is signal.SIG_IGN:
             # A command that a shell starts with `&` ignores interrupts. This one must arrive nevertheless.
-            signal.signal(signal.SIGINT, self._raise_interrupt_if_lock_lost)
+            signal.signal(signal.SIGINT, self._interrupt_if_lost)
         try:
             try:
                 yield
@@ -253,10 +251,10 @@ class _LockLossInterrupter:
         finally:
             if (
                 before is signal.SIG_IGN
-                and signal.getsignal(signal.SIGINT) == self._raise_interrupt_if_lock_lost
+                and signal.getsignal(signal.SIGINT) == self._interrupt_if_lost
             ):
                 signal.signal(signal.SIGINT, before)
 
-    def _raise_interrupt_if_lock_lost(self, _signal: int, _frame: object) -> None:
+    def _interrupt_if_lost(self, _signal: int, _frame: object) -> None:
         if self._has_interrupted:
             raise KeyboardInterrupt

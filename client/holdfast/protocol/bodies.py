@@ -236,9 +236,7 @@ class Decoder(Generic[T]):
             raise_validation_problem(str(error))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             kind = "msgpack" if msgpack else "JSON"
-            raise _bad_request(
-                BODY, f"not valid {kind}: {_describe_decode_error(data, error)}"
-            ) from None
+            raise _bad_request(BODY, f"not valid {kind}: {_describe_error(data, error)}") from None
 
     def _without_nulls(self, data: bytes, *, msgpack: bool) -> bytes | None:
         """Re-encode a body without its null optional fields, or return None if it has none."""
@@ -263,7 +261,7 @@ def _bad_request(field: str, detail: str) -> Exception:
     return bad_request(field, detail)
 
 
-def _describe_decode_error(data: bytes, error: Exception) -> str:
+def _describe_error(data: bytes, error: Exception) -> str:
     if not data:
         return "the body is empty"
     if encoding_from_bom(data) is not None:

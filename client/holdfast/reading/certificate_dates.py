@@ -26,21 +26,18 @@ def not_after_ms(path: Path) -> int:
     """
     with path.open("rb") as file:
         text = file.read(PEM_BYTES_MAX).decode("ascii", "replace")
-    ends = [
-        _parse_der_expiry_date(ssl.PEM_cert_to_DER_cert(pem))
-        for pem in _split_pem_certificates(text)
-    ]
+    ends = [_parse_expiry(ssl.PEM_cert_to_DER_cert(pem)) for pem in _split_pem(text)]
     if not ends:
         raise ValueError("the file holds no certificate in PEM form")
     return int(min(ends).timestamp() * 1000)
 
 
-def _split_pem_certificates(text: str) -> list[str]:
+def _split_pem(text: str) -> list[str]:
     parts = text.split(BEGIN)[1:]
     return [BEGIN + part.partition(END)[0] + END for part in parts]
 
 
-def _parse_der_expiry_date(der: bytes) -> datetime:
+def _parse_expiry(der: bytes) -> datetime:
     """Return the `notAfter` date of a DER certificate.
 
     Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter.

@@ -33,9 +33,7 @@ def return_type(function: Callable[..., object], scope: dict[str, Any]) -> Any:
     if annotation is inspect.Signature.empty:
         return Any
     function = getattr(function, "func", function)  # of a partial
-    return _evaluate_annotation(
-        annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope
-    )
+    return _evaluate_hint(annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope)
 
 
 def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
@@ -83,7 +81,7 @@ def _register_record_or_enum(
         optional += [field.annotation for field in kind.model_fields.values()]
         return []
     return [
-        _evaluate_annotation(
+        _evaluate_hint(
             annotation,
             getattr(sys.modules.get(base.__module__), "__dict__", {}),
             scope | _nested_classes(base),
@@ -98,7 +96,7 @@ def _nested_classes(kind: type) -> dict[str, Any]:
     return {name: each for name, each in vars(kind).items() if isinstance(each, type)}
 
 
-def _evaluate_annotation(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
+def _evaluate_hint(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
     """Evaluate one annotation alone, because those beside it may name imports that only type checkers see."""
     holder = SimpleNamespace(__annotations__={"value": annotation})
     return typing.get_type_hints(holder, module, {"Any": Any, "typing": typing} | scope)["value"]

@@ -302,7 +302,7 @@ class Session:
             self._unacknowledged.outcomes[grant.token] = request
         give_up_at = self._clock.now() + self._request_timeout
         try:
-            response = await session_requests.send_with_old_release_fallback(
+            response = await session_requests.send_with_fallback(
                 self._requester, request, give_up_at, self.ended, first
             )
         except BaseException as error:
@@ -476,9 +476,7 @@ class Session:
                 releases.append(bodies.ReleaseBody(token, self.id))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
         if is_at_work:
-            return await self._send_all_best_effort(
-                releases + self._unacknowledged.requests(), seconds
-            )
+            return await self._try_send_all(releases + self._unacknowledged.requests(), seconds)
         return await self._close(seconds)
 
     def retire(self) -> None:
@@ -514,15 +512,13 @@ class Session:
     async def _close(self, seconds: float) -> bool:
         """Close the session at the cluster, or leave it to expire if unfinished holds cannot be reported first."""
         give_up_at = self._clock.now() + seconds
-        if not await self._send_all_best_effort(
-            self._unacknowledged.requests_due_before_close(), seconds
-        ):
+        if not await self._try_send_all(self._unacknowledged.requests_due_before_close(), seconds):
             return False
         return await self._send_best_effort(
             CloseSessionBody(self.id), give_up_at - self._clock.now()
         )
 
-    async def _send_all_best_effort(self, requests: list[Request], seconds: float) -> bool:
+    async def _try_send_all(self, requests: list[Request], seconds: float) -> bool:
         """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
         give_up_at = self._clock.now() + seconds
         if requests and not await self._send_best_effort(requests[0], seconds):
@@ -536,7 +532,7 @@ class Session:
         """Send a cleanup request and return whether it succeeded. If it fails, the session's expiry frees the locks."""
         give_up_at = self._clock.now() + seconds
         try:
-            response = await session_requests.send_with_old_release_fallback(
+            response = await session_requests.send_with_fallback(
                 self._requester, request, give_up_at
             )
         except (Unreachable, UnknownOutcome) as error:

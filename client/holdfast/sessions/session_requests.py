@@ -42,7 +42,7 @@ def build_acquire(
     )
 
 
-async def send_with_old_release_fallback(
+async def send_with_fallback(
     requester: Requester,
     request: Request,
     give_up_at: float,

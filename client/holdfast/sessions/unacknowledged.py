@@ -91,9 +91,7 @@ class CleanupRetrier:
 
     async def _retry_until_acknowledged(self, request: Request) -> None:
         while True:
-            response = await session_requests.send_with_old_release_fallback(
-                self._requester, request, math.inf
-            )
+            response = await session_requests.send_with_fallback(self._requester, request, math.inf)
             if response.code is None:
                 break
             log.warning(

@@ -104,7 +104,7 @@ async def wait_for_grant(
             )
             if outcome.blocked_ms is not None:
                 due = min(due, outcome.blocked_ms / 1000 + EXPIRY_MARGIN_SECONDS)
-            await wait_for_event_or_deadline(event, clock, clock.now() + due)
+            await wait_for_event(event, clock, clock.now() + due)
             event.clear()
             pause = min(pause * 2, POLL_MAX_SECONDS)
             if wakes.by_request.get(name) is not event:
@@ -119,7 +119,7 @@ async def wait_for_grant(
             del wakes.by_number[number]
 
 
-async def wait_for_event_or_deadline(event: asyncio.Event, clock: Clock, instant: float) -> None:
+async def wait_for_event(event: asyncio.Event, clock: Clock, instant: float) -> None:
     """Wait until `event` is set or the clock reaches `instant`."""
     if event.is_set():
         return

@@ -85,7 +85,7 @@ async def reconcile_members(
                     f"the nodes belong to cluster {membership.name}, but the file describes cluster {cluster}"
                 )
             present = membership.members
-            _check_address_conflicts(wanted, present)
+            _check_addresses(wanted, present)
             surplus = [name for name in present if name not in wanted]
             step = await _try_next_membership_change(
                 wanted, present, surplus if removes else [], api, report_progress
@@ -128,9 +128,7 @@ async def _try_next_membership_change(
     return None
 
 
-def _check_address_conflicts(
-    wanted: Mapping[str, NodeAddresses], present: Mapping[str, Member]
-) -> None:
+def _check_addresses(wanted: Mapping[str, NodeAddresses], present: Mapping[str, Member]) -> None:
     """Raise `MembershipChangeError` if the configured addresses contradict those of current members."""
     for name, addresses in wanted.items():
         member = present.get(name)
@@ -163,7 +161,7 @@ class HttpMembershipApi(PollTimer):
 
     async def fetch_membership(self) -> Membership | None:
         """Return the cluster's members, or None if no node knows a leader."""
-        view = await fetch_leader_cluster_status(self._http, self._urls)
+        view = await fetch_leader_view(self._http, self._urls)
         if view is None:
             return None
         members = {
@@ -192,7 +190,7 @@ class HttpMembershipApi(PollTimer):
         return None
 
 
-async def fetch_leader_cluster_status(
+async def fetch_leader_view(
     http: aiohttp.ClientSession, urls: Sequence[str]
 ) -> dict[str, Any] | None:
     """Fetch `GET /v1/cluster` from the leader, falling back to a node that knows a leader.

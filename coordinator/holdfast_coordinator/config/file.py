@@ -119,9 +119,7 @@ class _StrictYamlLoader(yaml.SafeLoader):
     """
 
 
-def _construct_unique_mapping(
-    loader: _StrictYamlLoader, node: yaml.MappingNode
-) -> dict[Hashable, Any]:
+def _build_mapping(loader: _StrictYamlLoader, node: yaml.MappingNode) -> dict[Hashable, Any]:
     seen: set[Hashable] = set()
     for key_node, _ in node.value:
         if not isinstance(key_node, yaml.ScalarNode) or key_node.tag == "tag:yaml.org,2002:merge":
@@ -140,9 +138,7 @@ def _construct_integer(
     return values.mark_ambiguous_integer(node.value, loader.construct_yaml_int(node))
 
 
-_StrictYamlLoader.add_constructor(
-    yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping
-)
+_StrictYamlLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _build_mapping)
 _StrictYamlLoader.add_constructor("tag:yaml.org,2002:int", _construct_integer)
 
 

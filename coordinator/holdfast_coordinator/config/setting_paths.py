@@ -67,16 +67,14 @@ def find_setting_line(text: str, where: str) -> int | None:
         return None
     line: int | None = None
     for name, index in PATH_SEGMENT.findall(where):
-        found = _find_yaml_child_and_line(node, name, index)
+        found = _find_child(node, name, index)
         if found is None:
             break
         line, node = found
     return line
 
 
-def _find_yaml_child_and_line(
-    node: yaml.Node | None, name: str, index: str
-) -> tuple[int, yaml.Node] | None:
+def _find_child(node: yaml.Node | None, name: str, index: str) -> tuple[int, yaml.Node] | None:
     """Return the line and the YAML node of a mapping key or list element, or None if it is missing."""
     if name and isinstance(node, yaml.MappingNode):
         for key, value in node.value:

@@ -65,8 +65,8 @@ def _has_caught_up(membership: Membership) -> None:
     learner = membership._history[-1].learner
     leads = membership._replica.raft.is_leader
     if learner is not None and leads and membership._find_change_blocker() is None:
-        membership._append_members_entry(
-            membership._configuration_for_next_entry().with_promoted_learner(learner.name)
+        membership._append_members(
+            membership._next_configuration().with_promoted_learner(learner.name)
         )
 
 

@@ -61,7 +61,7 @@ class Front:
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
         return refused(
-            self._calls.failed_outcome_to_api_error(UNRESTRICTED_IDENTITY, outcome),
+            self._calls.convert_to_problem(UNRESTRICTED_IDENTITY, outcome),
             is_frame=is_frame,
         )
 

@@ -43,7 +43,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def engine(url: str) -> Iterator[Engine]:
     made = create_engine(url)
     with made.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, SESSION, 3_600_000, None)
     yield made
@@ -128,7 +128,7 @@ def test_sweeping_is_bounded_and_spares_doubt(
         endings.release_hold(connection, SESSION, attempt(connection, 2), "failed")
         old = [f"old{number}" for number in range(endings.SWEPT_PER_RECORD + 7)]
         records.replace_records(connection, old, token=1, result=b"", expires_ms=1)
-        assert not records.read_attempts_and_done_records(connection, old)
+        assert not records.read_records(connection, old)
         endings.complete_hold(
             connection, SESSION, attempt(connection, 3), DoneResult("r", 600_000), None
         )

@@ -47,7 +47,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def postgres(postgres_url: str) -> Iterator[Engine]:
     engine = create_engine(postgres_url, isolation_level="READ COMMITTED")
     with engine.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         migration.create_records_table(connection)
     yield engine
     engine.dispose()
@@ -225,7 +225,7 @@ def test_nothing_grows_with_the_number_of_locks(
         monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         session_calls.open_session(connection, OTHER, 3_600_000, None)
@@ -254,7 +254,7 @@ def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
     """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.create_tables_and_token_counter(connection)
+        schema.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):

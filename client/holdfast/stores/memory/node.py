@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
-from holdfast.stores.waiting import wait_for_event_or_deadline
+from holdfast.stores.waiting import wait_for_event
 from holdfast.table import (
     Acquire,
     Entry,
@@ -318,8 +318,6 @@ class ExpiryTimer:
         try:
             while self._waiter_count:
                 earlier.clear()
-                await wait_for_event_or_deadline(
-                    earlier, self._node.clock, self._node.next_deadline()
-                )
+                await wait_for_event(earlier, self._node.clock, self._node.next_deadline())
         finally:
             self._node.remove_deadline_listener(handle)

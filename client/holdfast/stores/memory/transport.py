@@ -79,18 +79,16 @@ class MemoryTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> MemoryFeed:
         """Open a feed of the table's events under `prefix`."""
-        begin = self._query_table_or_raise(
+        begin = self._read_table(
             endpoint, lambda machine: validate_start_revision(machine.event_log, after)
         )
         return MemoryFeed(self._node, self._expiry_timer, prefix, begin)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> MemoryStream:
         """Start exporting the table's event log after a revision."""
-        return MemoryStream(
-            self._query_table_or_raise(endpoint, partial(_export_event_log, after=after))
-        )
+        return MemoryStream(self._read_table(endpoint, partial(_export_event_log, after=after)))
 
-    def _query_table_or_raise(self, endpoint: str, query: Callable[[Machine], T]) -> T:
+    def _read_table(self, endpoint: str, query: Callable[[Machine], T]) -> T:
         self._check_open()
         try:
             return self._node.read(query)

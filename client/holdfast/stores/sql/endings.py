@@ -57,14 +57,14 @@ def end_hold(connection: Connection, session: str, token: int, outcome: str) -> 
     if not keys:
         return False
     check_alive(read_session(connection, session))
-    attempt = _find_attempt_by_token(connection, keys, token)
+    attempt = _find_attempt(connection, keys, token)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
     )
     if outcome == "unused":
-        found = outcomes.read_holds_replaced_by_grant(connection, session, token)
+        found = outcomes.read_replaced_holds(connection, session, token)
         holds |= {key: each for key, each in found.items() if key_rows.has_failed_or_expired(each)}
-    key_rows.free_keys_and_store_last_holds(connection, holds)
+    key_rows.free_keys(connection, holds)
     if attempt is not None:
         if outcome == "unused":
             records.undo_attempt(connection, attempt)
@@ -82,18 +82,18 @@ def complete_hold(
     require_records_table(connection)
     keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
-        return _replay_complete_response(connection, session, token, done)
+        return _replay_completion(connection, session, token, done)
     holder = read_session(connection, session)
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
         raise not_held("expired")
-    attempt = _find_attempt_by_token(connection, keys, token)
+    attempt = _find_attempt(connection, keys, token)
     allowed = keys if attempt is None else [attempt.key]
     closed = named or allowed
     for key in closed:
         if key not in allowed:
             detail = f"this hold cannot complete {key!r}; name one of {allowed}"
             raise Refusal(Code.CONFLICT, detail, field="keys")
-    key_rows.free_keys_and_store_last_holds(
+    key_rows.free_keys(
         connection,
         {key: Previous(token, "completed" if key in closed else "released") for key in keys},
     )
@@ -124,7 +124,7 @@ def resolve_closed_key(
     holders, free = key_rows.read_holds_and_expire_sessions(
         connection, key_rows.create_and_lock_rows(connection, [key])
     )
-    record = records.read_attempts_and_done_records(connection, [key]).get(key)
+    record = records.read_records(connection, [key]).get(key)
     if record is not None and done is not None and record.result == done.result.encode():
         return bool(record.token >= token)  # a repeat
     last = free.get(key)
@@ -140,7 +140,7 @@ def resolve_closed_key(
     if not applies:
         return False
     if last is not None and has_unresolved_unclean_end:
-        key_rows.free_keys_and_store_last_holds(connection, {key: replace(last, resolved=True)})
+        key_rows.free_keys(connection, {key: replace(last, resolved=True)})
     if done is None:
         records.delete_record(connection, key)
     else:
@@ -162,16 +162,12 @@ def _lock_rows_of_hold(connection: Connection, session: str, token: int) -> list
     return list(connection.execute(LOCK_HOLD, {"a_session": session, "a_token": token}).scalars())
 
 
-def _find_attempt_by_token(
-    connection: Connection, keys: Sequence[str], token: int
-) -> Row[Any] | None:
-    found = records.read_attempts_and_done_records(connection, keys).values()
+def _find_attempt(connection: Connection, keys: Sequence[str], token: int) -> Row[Any] | None:
+    found = records.read_records(connection, keys).values()
     return next((each for each in found if each.token == token), None)
 
 
-def _replay_complete_response(
-    connection: Connection, session: str, token: int, done: DoneResult
-) -> int:
+def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:
     """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
     record = records.read_done_record_of_hold(connection, session, token)
     if record is not None:

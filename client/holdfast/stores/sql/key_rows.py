@@ -18,7 +18,7 @@ from holdfast.stores.sql.statements import (
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
-    build_key_locking_upsert,
+    build_lock_upsert,
 )
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[st
         found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
     else:
         rows = [{"key": key, "token": 0, "ended": NEVER_HELD} for key in sorted(keys)]
-        found = connection.execute(build_key_locking_upsert(dialect, rows))
+        found = connection.execute(build_lock_upsert(dialect, rows))
     return {each.key: each for each in found}
 
 
@@ -81,11 +81,9 @@ def decode_last_hold(token: int | None, ended: str | None, session: str | None) 
     )
 
 
-def free_keys_and_store_last_holds(connection: Connection, holds: Mapping[str, Previous]) -> None:
+def free_keys(connection: Connection, holds: Mapping[str, Previous]) -> None:
     """Free the locked rows of the keys, and store the last hold of each."""
-    connection.execute(
-        SET_LAST_HOLD, [_last_hold_bind_parameters(key, hold) for key, hold in holds.items()]
-    )
+    connection.execute(SET_LAST_HOLD, [_encode_last_hold(key, hold) for key, hold in holds.items()])
 
 
 def has_failed_or_expired(hold: Previous) -> bool:
@@ -93,7 +91,7 @@ def has_failed_or_expired(hold: Previous) -> bool:
     return hold.failed or hold.ended == "expired"
 
 
-def _last_hold_bind_parameters(key: str, hold: Previous) -> dict[str, object]:
+def _encode_last_hold(key: str, hold: Previous) -> dict[str, object]:
     is_completed = hold.ended == "completed"
     details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
     return {

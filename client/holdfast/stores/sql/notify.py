@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import bindparam, func, select
 
 from holdfast.stores.sql.schema import now_ms, queue, sessions
-from holdfast.stores.sql.statements import session_alive_condition
+from holdfast.stores.sql.statements import session_is_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,7 +23,7 @@ _WAITERS: Final = (
     .where(
         queue.c.key.in_(bindparam("some_keys", expanding=True)),
         queue.c.deadline_ms > now_ms(),
-        session_alive_condition(),
+        session_is_alive(),
     )
 )
 _HEADS: Final = _WAITERS.with_only_columns(func.min(queue.c.number).label("number")).group_by(

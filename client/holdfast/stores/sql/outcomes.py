@@ -37,9 +37,7 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
 
 
-def read_live_session_and_request(
-    connection: Connection, session: str, request_id: int
-) -> Row[Any]:
+def read_live_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
     return check_alive(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
@@ -91,9 +89,7 @@ def _decode_previous_hold(
     return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
 
 
-def read_holds_replaced_by_grant(
-    connection: Connection, session: str, token: int
-) -> dict[str, Previous]:
+def read_replaced_holds(connection: Connection, session: str, token: int) -> dict[str, Previous]:
     """Return the last holds that a grant replaced, by key, if its request is still stored."""
     request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
     if request is None:
@@ -147,9 +143,7 @@ def insert_request(
     connection.execute(_INSERT, row | values)
 
 
-def update_request_outcome(
-    connection: Connection, request: StoreAcquireRequest, **values: Any
-) -> None:
+def update_request(connection: Connection, request: StoreAcquireRequest, **values: Any) -> None:
     """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)

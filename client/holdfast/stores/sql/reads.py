@@ -10,7 +10,7 @@ from sqlalchemy import and_, func, select, union
 from holdfast.stores.base import WAITERS_SHOWN_MAX, HolderView, LockView, WaiterView, session_ref
 from holdfast.stores.sql import key_rows, records
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
-from holdfast.stores.sql.statements import session_alive_condition
+from holdfast.stores.sql.statements import session_is_alive
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,9 +20,7 @@ if TYPE_CHECKING:
 
 def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
     """Return the holder, waiters and closure of each key, in the order given."""
-    lasts = and_(
-        sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_alive_condition()
-    )
+    lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive())
     rows = connection.execute(
         select(locks, (sessions.c.deadline_ms - now_ms()).label("left_ms"))
         .outerjoin(sessions, lasts)
@@ -42,7 +40,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockVie
     }
     closed = {
         key: records.closed_key_from_record(each)
-        for key, each in records.read_attempts_and_done_records(connection, keys).items()
+        for key, each in records.read_records(connection, keys).items()
         if not each.is_held
     }
     waiters: dict[str, list[WaiterView]] = {key: [] for key in keys}
@@ -55,7 +53,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockVie
             (queue.c.deadline_ms - now_ms()).label("left_ms"),
         )
         .join(sessions, sessions.c.id == queue.c.session)
-        .where(queue.c.key.in_(keys), queue.c.deadline_ms > now_ms(), session_alive_condition())
+        .where(queue.c.key.in_(keys), queue.c.deadline_ms > now_ms(), session_is_alive())
         .order_by(queue.c.number)
     )
     for each in waiting:
@@ -86,14 +84,12 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
     holding = (
         select(locks.c.key)
         .join(sessions, sessions.c.id == locks.c.session)
-        .where(locks.c.ended.is_(None), session_alive_condition(), *page_conditions(locks.c.key))
+        .where(locks.c.ended.is_(None), session_is_alive(), *page_conditions(locks.c.key))
     )
     waiting = (
         select(queue.c.key)
         .join(sessions, sessions.c.id == queue.c.session)
-        .where(
-            queue.c.deadline_ms > now_ms(), session_alive_condition(), *page_conditions(queue.c.key)
-        )
+        .where(queue.c.deadline_ms > now_ms(), session_is_alive(), *page_conditions(queue.c.key))
     )
     found = union(holding, waiting).subquery()
     return list(

@@ -16,7 +16,7 @@ from sqlalchemy import and_, bindparam, delete, or_, select, update
 from holdfast.stores.base import closed_key_refusal, payload_mismatch
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.schema import locks, now_ms, records, sessions
-from holdfast.stores.sql.statements import insert_into, session_alive_condition
+from holdfast.stores.sql.statements import insert_into, session_is_alive
 from holdfast.table.outcomes import ClosedView
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ _CURRENT: Final = (
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
     .outerjoin(
         sessions,
-        and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_alive_condition()),
+        and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive()),
     )
     .where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 )
@@ -66,9 +66,7 @@ _UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "po
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
-def read_attempts_and_done_records(
-    connection: Connection, keys: Sequence[str]
-) -> dict[str, Row[Any]]:
+def read_records(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Return the attempts and unexpired done records of the keys."""
     if not can_use_records_table(connection):
         return {}

@@ -147,9 +147,7 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
     return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 
 
-def create_tables_and_token_counter(
-    connection: Connection, server: int = 0, fence_floor: int = 0
-) -> None:
+def prepare_database(connection: Connection, server: int = 0, fence_floor: int = 0) -> None:
     """Create missing tables, and advance the token counter above `fence_floor` and any tokens lost in a failover.
 
     `server` identifies the PostgreSQL instance. Tables of another schema version raise `Refusal`.

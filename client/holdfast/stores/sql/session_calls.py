@@ -18,7 +18,7 @@ from holdfast.stores.sql.statements import (
     RELEASE_ALL_HOLDS,
     SELECT_SESSIONS,
     insert_into,
-    session_alive_condition,
+    session_is_alive,
 )
 from holdfast.wire import Code
 
@@ -50,7 +50,7 @@ def renew_session(connection: Connection, session: str) -> int:
     """
     statement = (
         update(sessions)
-        .where(sessions.c.id == session, session_alive_condition())
+        .where(sessions.c.id == session, session_is_alive())
         .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
         .returning(sessions.c.ttl_ms)
     )
@@ -91,7 +91,7 @@ def close_session(connection: Connection, session: str) -> list[int]:
     changed = {each.key for each in freed} | set(left)
     ended = connection.execute(
         update(sessions)
-        .where(sessions.c.id == session, session_alive_condition())
+        .where(sessions.c.id == session, session_is_alive())
         .values(ended="released", deadline_ms=now_ms())
     )
     if ended.rowcount == 0:

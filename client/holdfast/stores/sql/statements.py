@@ -29,7 +29,7 @@ FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 
 
-def session_alive_condition() -> ColumnElement[bool]:
+def session_is_alive() -> ColumnElement[bool]:
     """Return the SQL condition that a session has neither ended nor passed its deadline."""
     return and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
 
@@ -94,7 +94,7 @@ COUNT_WAITERS: Final[Select[Any]] = (
     .where(
         queue.c.key.in_(bindparam("some_keys", expanding=True)),
         queue.c.deadline_ms > now_ms(),
-        session_alive_condition(),
+        session_is_alive(),
     )
     .group_by(queue.c.key)
 )
@@ -106,7 +106,7 @@ COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_n
 _HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER_HELD}
 
 
-def build_key_locking_upsert(dialect: str, rows: Any) -> Any:
+def build_lock_upsert(dialect: str, rows: Any) -> Any:
     """Build the upsert that creates missing key rows and locks all of them until the transaction ends."""
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
@@ -114,9 +114,7 @@ def build_key_locking_upsert(dialect: str, rows: Any) -> Any:
     ).returning(locks.c.key, locks.c.token, locks.c.session, locks.c.owner, locks.c.ended)
 
 
-LOCK_KEY: Final = {
-    each: build_key_locking_upsert(each, _HELD_KEY) for each in ("sqlite", "postgresql")
-}
+LOCK_KEY: Final = {each: build_lock_upsert(each, _HELD_KEY) for each in ("sqlite", "postgresql")}
 """The statement, by dialect, that creates or locks the row of key `a_key`."""
 
 
@@ -157,9 +155,7 @@ def build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:
 
     The result is indexed by `migration.can_use_records_table`. With records, an attempt that ends this way has failed.
     """
-    alive = (
-        select(1).where(sessions.c.id == bindparam("a_session"), session_alive_condition()).exists()
-    )
+    alive = select(1).where(sessions.c.id == bindparam("a_session"), session_is_alive()).exists()
     keys = (
         select(locks.c.key)
         .where(which, locks.c.ended.is_(None), alive)

@@ -6,7 +6,7 @@ Invariants:
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`schema.create_tables_and_token_counter`).
+  after a failover. A new file has lost data, and the others may have (`schema.prepare_database`).
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have a thread of their own, so that acquires never delay them.
@@ -320,7 +320,7 @@ class SqlStore:
     def _prepare(self, connection: Connection) -> object:
         """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
         database_id = self._identify_database(connection)
-        schema.create_tables_and_token_counter(
+        schema.prepare_database(
             connection, database_id if isinstance(database_id, int) else 0, self._fence_floor
         )
         migration.create_records_table(connection)

@@ -11,7 +11,7 @@ from holdfast.stores.sql.migration import can_use_records_table
 from holdfast.stores.sql.reads import read_clock_ms
 from holdfast.stores.sql.records import delete_expired
 from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
-from holdfast.stores.sql.statements import session_alive_condition
+from holdfast.stores.sql.statements import session_is_alive
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -35,7 +35,7 @@ def delete_expired_rows_if_due(connection: Connection) -> None:
     gone = select(sessions.c.id).where(sessions.c.deadline_ms < old)
     for table in (queue, requests):
         connection.execute(delete(table).where(table.c.session.in_(gone)))
-    dead = ~select(1).where(sessions.c.id == locks.c.session, session_alive_condition()).exists()
+    dead = ~select(1).where(sessions.c.id == locks.c.session, session_is_alive()).exists()
     last = select(func.max(locks.c.token)).scalar_subquery()
     # Count rows, since tokens can jump, and keep everything above `previous_horizon`.
     oldest = (

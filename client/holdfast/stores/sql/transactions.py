@@ -43,7 +43,7 @@ from holdfast.stores.sql.statements import (
     GRANT_ONE_KEY,
     NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
-    session_alive_condition,
+    session_is_alive,
 )
 from holdfast.stores.waiting import QueuedAcquireState
 
@@ -66,7 +66,7 @@ def acquire(
     """
     if request.attempt is not None:
         require_records_table(connection)
-    known = outcomes.read_live_session_and_request(connection, request.session, request.request_id)
+    known = outcomes.read_live_request(connection, request.session, request.request_id)
     if known.state is not None:
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
@@ -75,9 +75,7 @@ def acquire(
         raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
     rows = key_rows.create_and_lock_rows(connection, request.keys)
     if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
-        known = outcomes.read_live_session_and_request(
-            connection, request.session, request.request_id
-        )
+        known = outcomes.read_live_request(connection, request.session, request.request_id)
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
             return replayed
@@ -85,7 +83,7 @@ def acquire(
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
     holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
-    found = records.read_attempts_and_done_records(connection, request.keys)
+    found = records.read_records(connection, request.keys)
     refusal = records.acquire_refusal_from_record(request, found, [each.token for each in holders])
     if refusal is not None:
         return _refuse(connection, request, number, refusal)
@@ -124,7 +122,7 @@ def queue_state_if_still_blocked(
     left_ms = connection.execute(mine).scalar()
     if left_ms is None or left_ms <= 0:
         return None
-    found = records.read_attempts_and_done_records(connection, request.keys)
+    found = records.read_records(connection, request.keys)
     if records.acquire_refusal_from_record(
         request, found, [each.token for each in found.values() if each.is_held]
     ):
@@ -132,7 +130,7 @@ def queue_state_if_still_blocked(
     holding = (
         select(func.min(sessions.c.deadline_ms) - now_ms())
         .join(locks, sessions.c.id == locks.c.session)
-        .where(locks.c.key.in_(request.keys), locks.c.ended.is_(None), session_alive_condition())
+        .where(locks.c.key.in_(request.keys), locks.c.ended.is_(None), session_is_alive())
     )
     ahead = _count_waiters_ahead(connection, request.keys, known.number)
     ends = [connection.execute(holding).scalar(), *(each.left_ms for each in ahead)]
@@ -201,7 +199,7 @@ def _store_outcome(
         outcomes.insert_request(connection, request, state, **row)
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request_outcome(connection, request, state=state, **row)
+        outcomes.update_request(connection, request, state=state, **row)
 
 
 def _write_hold(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
@@ -259,7 +257,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
 
     The request is re-read after its keys are locked, because another transaction may be granting it.
     """
-    known = outcomes.read_live_session_and_request(connection, session, request_id)
+    known = outcomes.read_live_request(connection, session, request_id)
     if known.state is None:
         if request_id > known.settled:
             refusal = base.wait_timeout_refusal("cancelled by its client before it arrived")
@@ -272,7 +270,7 @@ def cancel(connection: Connection, session: str, request_id: int) -> int | None:
     if not keys:
         return None
     key_rows.create_and_lock_rows(connection, keys)
-    known = outcomes.read_live_session_and_request(connection, session, request_id)
+    known = outcomes.read_live_request(connection, session, request_id)
     this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
         refusal = base.wait_timeout_refusal("cancelled by its client")

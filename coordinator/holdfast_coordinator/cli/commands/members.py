@@ -193,9 +193,7 @@ async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
 async def _fetch_cluster_status_or_exit(endpoints: str) -> dict[str, Any] | None:
     async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
-            return await membership.fetch_leader_cluster_status(
-                http, admin_api.parse_node_urls(endpoints)
-            )
+            return await membership.fetch_leader_view(http, admin_api.parse_node_urls(endpoints))
         except admin_api.AdminRequestError as refused:
             fail(str(refused), refused.exit_code)
 

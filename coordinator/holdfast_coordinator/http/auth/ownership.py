@@ -51,7 +51,7 @@ def derive_scoped_session_id(identity: Identity, session: str) -> str:
     return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
-def scope_session_id_to_identity(identity: Identity, operation: O) -> O:
+def scope_session_id(identity: Identity, operation: O) -> O:
     """Return the operation with the client's session id replaced by the identity-scoped id."""
     if identity.name is None or not isinstance(operation, _SESSION_OPERATION_TYPES):
         return operation
@@ -59,9 +59,7 @@ def scope_session_id_to_identity(identity: Identity, operation: O) -> O:
     return cast("O", replace(cast("Any", operation), session=session))
 
 
-def restore_client_session_id(
-    identity: Identity, operation: Operation, outcome: Outcome
-) -> Outcome:
+def unscope_session_id(identity: Identity, operation: Operation, outcome: Outcome) -> Outcome:
     """Return the outcome with the session id that the client sent in `operation`, hiding the internal id."""
     if (
         identity.name is None

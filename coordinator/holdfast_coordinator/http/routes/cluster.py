@@ -18,7 +18,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     define_post_route,
     parse_query,
     read_body,
-    read_body_rejecting_query,
+    read_body_only,
 )
 from holdfast_coordinator.http.routes.report_views import (
     NodeReportView,
@@ -87,7 +87,7 @@ class ClusterHandlers:
 
     async def replace_node(self, request: web.Request) -> web.Response:
         """Allow a cluster member to rejoin with a new data directory."""
-        body = await read_body_rejecting_query(request, bodies.decode_replace)
+        body = await read_body_only(request, bodies.decode_replace)
         names = [member.name for member in self._context.node.status().nodes]
         if body.node not in names:
             raise bad_request(

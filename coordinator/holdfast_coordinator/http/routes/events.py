@@ -116,7 +116,7 @@ class EventHandlers:
                 return await self._build_final_event("no_longer_kept", detail)
             if records:
                 after = records[-1].revision
-                for data in _encode_event_chunks(records, prefixes):
+                for data in _encode_chunks(records, prefixes):
                     await stream.send(data)
                     next_heartbeat_at = loop.time() + heartbeat_seconds
             if loop.time() >= next_heartbeat_at:
@@ -155,9 +155,7 @@ def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes
     return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode_json(data))
 
 
-def _encode_event_chunks(
-    records: Iterable[EventRecord], prefixes: tuple[str, ...]
-) -> Iterator[bytes]:
+def _encode_chunks(records: Iterable[EventRecord], prefixes: tuple[str, ...]) -> Iterator[bytes]:
     """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
     piece = bytearray()
     for each in filter_events_by_prefix(prefixes, records):

@@ -81,17 +81,15 @@ class HandlerContext:
             Problem: The outcome is not of the `expected` type.
         """
         outcome = await self.node.submit(
-            ownership.scope_session_id_to_identity(identity, operation), identity.name or ""
+            ownership.scope_session_id(identity, operation), identity.name or ""
         )
         if not isinstance(outcome, Unknown):
-            outcome = ownership.restore_client_session_id(identity, operation, outcome)
+            outcome = ownership.unscope_session_id(identity, operation, outcome)
         if isinstance(outcome, expected):
             return outcome
-        raise self.failed_outcome_to_api_error(identity, outcome)
+        raise self.convert_to_problem(identity, outcome)
 
-    def failed_outcome_to_api_error(
-        self, identity: Identity, outcome: Outcome | Unknown
-    ) -> Problem:
+    def convert_to_problem(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
@@ -179,7 +177,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
-async def read_body_rejecting_query(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body_only(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
         parse_query(request, queries.NO_PARAMETERS)

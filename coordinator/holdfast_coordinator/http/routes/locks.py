@@ -20,7 +20,7 @@ from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
-from holdfast_coordinator.http.auth.ownership import scope_session_id_to_identity
+from holdfast_coordinator.http.auth.ownership import scope_session_id
 from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
 from holdfast_coordinator.http.auth.visibility import redact_lock_state
 from holdfast_coordinator.http.routes.handler_context import (
@@ -28,7 +28,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     build_response,
     define_post_route,
     parse_query,
-    read_body_rejecting_query,
+    read_body_only,
     read_query_or_body,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
@@ -67,7 +67,7 @@ class LockHandlers:
     async def acquire(self, request: web.Request) -> web.Response:
         """Acquire a lock for the client, waiting if requested, and respond with the grant."""
         context = self._context
-        body = await read_body_rejecting_query(request, bodies.decode_acquire)
+        body = await read_body_only(request, bodies.decode_acquire)
         operation = operations.parse_acquire_request(
             body, context.new_session, context.machine_limits
         )
@@ -81,7 +81,7 @@ class LockHandlers:
                 enforce_rate_limits(
                     self._rates,
                     await context.node.readable_table(),
-                    scope_session_id_to_identity(identity, operation),
+                    scope_session_id(identity, operation),
                 )
             granted = await context.submit(identity, operation, Granted)
             outcome = "granted"
@@ -95,7 +95,7 @@ class LockHandlers:
     async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""
         report = operations.validate_stale_write_report(
-            await read_body_rejecting_query(request, bodies.decode_late_write)
+            await read_body_only(request, bodies.decode_late_write)
         )
         authorize(get_identity(request), "POST /v1/locks/late-write", (report.key,))
         self._context.late_writes.record_report(report)
@@ -107,7 +107,7 @@ class LockHandlers:
         """Release another client's lock on behalf of an operator."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
         operation = operations.force_release(
-            await read_body_rejecting_query(request, bodies.decode_force_release)
+            await read_body_only(request, bodies.decode_force_release)
         )
         audit_fields.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
@@ -124,7 +124,7 @@ class LockHandlers:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
         operation = operations.parse_resolve_request(
-            await read_body_rejecting_query(request, bodies.decode_resolve)
+            await read_body_only(request, bodies.decode_resolve)
         )
         audit_fields.update(
             operator=operation.operator, reason=operation.reason, tokens=[operation.token]

@@ -40,7 +40,7 @@ from holdfast_coordinator.http.server.fast_path import (
     InFlightCounter,
 )
 from holdfast_coordinator.http.server.metrics import Metrics
-from holdfast_coordinator.http.server.rate_limits import RateLimiter, assign_tenant_labels
+from holdfast_coordinator.http.server.rate_limits import RateLimiter, label_tenants
 from holdfast_coordinator.http.stream.connection import StreamContext
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
@@ -111,16 +111,14 @@ def create_app(
     metrics = metrics or Metrics()
     metrics.register_node(node)
     machine_limits = machine_limits or Limits()
-    metrics.quota_labels = metrics.quota_labels or assign_tenant_labels(
-        machine_limits.quotas, rates
-    )
+    metrics.quota_labels = metrics.quota_labels or label_tenants(machine_limits.quotas, rates)
     context = HandlerContext(node, metrics, machine_limits, limits, new_session)
     watchers = WatcherRegistry(node)
     metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
         middlewares=[
-            _create_request_middleware(metrics, in_flight),
+            _create_middleware(metrics, in_flight),
             create_auth_middleware(access),
         ],
         client_max_size=limits.body_bytes_max,
@@ -168,7 +166,7 @@ def _check_routes_have_access_rules(app: web.Application) -> None:
             )
 
 
-def _create_request_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middleware:
+def _create_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middleware:
     """Create the middleware that records metrics, limits concurrency and converts exceptions to error responses."""
 
     @web.middleware

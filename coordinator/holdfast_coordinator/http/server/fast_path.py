@@ -30,8 +30,8 @@ from holdfast.wire import Code
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity
 from holdfast_coordinator.http.auth.authentication import find_identity
 from holdfast_coordinator.http.auth.ownership import (
-    restore_client_session_id,
-    scope_session_id_to_identity,
+    scope_session_id,
+    unscope_session_id,
 )
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
@@ -264,7 +264,7 @@ class FastPathRequest(Submission):
         *,
         wants_msgpack: bool,
     ) -> None:
-        super().__init__(scope_session_id_to_identity(identity, operation))
+        super().__init__(scope_session_id(identity, operation))
         self.is_answered = False
         self._client_operation = operation
         self._fast_path = fast_path
@@ -314,10 +314,10 @@ class FastPathRequest(Submission):
         definition = self._route.definition
         if not isinstance(outcome, definition.success):
             return self._encode_error_response(
-                self._fast_path.context.failed_outcome_to_api_error(self._identity, outcome)
+                self._fast_path.context.convert_to_problem(self._identity, outcome)
             )
         if self._identity is not UNRESTRICTED_IDENTITY:
-            outcome = restore_client_session_id(self._identity, self._client_operation, outcome)
+            outcome = unscope_session_id(self._identity, self._client_operation, outcome)
         body, status = definition.answer(outcome), definition.status
         if self._wants_msgpack:
             return (

@@ -70,9 +70,7 @@ def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire
     rates.consume_token(operation.keys, owner)
 
 
-def assign_tenant_labels(
-    quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]
-) -> dict[str, str]:
+def label_tenants(quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]) -> dict[str, str]:
     """Assign each tenant a number as its metric label, to hide key prefixes and owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}

@@ -223,9 +223,7 @@ class StreamConnection:
         submissions: list[_StreamRequest] = []
         room = stream_wire.WINDOW - len(self._pending_requests)
         for entry in entries:
-            operation = self._admit_entry_or_control_watch(
-                entry, machine, has_room=len(submissions) < room
-            )
+            operation = self._dispatch_entry(entry, machine, has_room=len(submissions) < room)
             if operation is None:
                 continue
             # Inlines the constructor, to save a Python call per operation.
@@ -241,7 +239,7 @@ class StreamConnection:
         self._shared.context.node.submit_all(submissions, self._tenant)
         return True
 
-    def _admit_entry_or_control_watch(
+    def _dispatch_entry(
         self, entry: frames.AnyEntry | frames.InvalidEntry, machine: Machine, *, has_room: bool
     ) -> Operation | None:
         """Return the operation to submit for a frame entry, or None if the entry was rejected or controls a watch."""
@@ -252,7 +250,7 @@ class StreamConnection:
             if isinstance(entry, frames.WatchControlEntry):
                 self._handle_watch_entry(entry)
             elif has_room:
-                return self._authorize_and_build_operation(entry, machine)
+                return self._authorize_operation(entry, machine)
             else:
                 detail = f"this connection has its maximum of {stream_wire.WINDOW} pending requests; wait for responses"
                 self.queue_error(entry.call, Problem(Code.OVERLOADED, detail))
@@ -260,9 +258,7 @@ class StreamConnection:
             self._reject_entry(entry.call, problem)
         return None
 
-    def _authorize_and_build_operation(
-        self, entry: frames.AnyOperationEntry, machine: Machine
-    ) -> Operation:
+    def _authorize_operation(self, entry: frames.AnyOperationEntry, machine: Machine) -> Operation:
         """Authorize, validate and rate-limit a frame entry, and return its lock table operation.
 
         Raises:
@@ -292,7 +288,7 @@ class StreamConnection:
         """Queue the error response for an unsuccessful operation and record its metrics."""
         self._pending_requests.discard(call)
         metrics = self._shared.context.metrics
-        problem = self._shared.context.failed_outcome_to_api_error(self._identity, outcome)
+        problem = self._shared.context.convert_to_problem(self._identity, outcome)
         self.queue_error(call.number, problem)
         if type(call.operation) is Acquire:
             metrics.observe_acquire(problem.code.value, metrics.now() - call.started_at)
@@ -450,11 +446,9 @@ class StreamConnection:
         for _, task in self._watches.values():
             task.cancel()
         if self._pending_requests:
-            asyncio.get_running_loop().call_later(
-                RECONNECT_GRACE_SECONDS, self._abandon_pending_requests
-            )
+            asyncio.get_running_loop().call_later(RECONNECT_GRACE_SECONDS, self._abandon_requests)
 
-    def _abandon_pending_requests(self) -> None:
+    def _abandon_requests(self) -> None:
         # Requests that the client retried elsewhere were superseded and are no longer in this set.
         for call in list(self._pending_requests):
             self._shared.context.node.abandon(call)

@@ -120,11 +120,9 @@ class WatcherRegistry:
         """Wake one batch of the first `count` waiting watchers, and schedule the next batch."""
         woken = self._wake_watchers(min(count, WAKE_BATCH_SIZE))
         pause_seconds = woken * WAKE_PAUSE_SECONDS_PER_WATCHER
-        asyncio.get_running_loop().call_later(
-            pause_seconds, self._continue_wakeup_round, count - woken
-        )
+        asyncio.get_running_loop().call_later(pause_seconds, self._continue_wakeups, count - woken)
 
-    def _continue_wakeup_round(self, rest: int) -> None:
+    def _continue_wakeups(self, rest: int) -> None:
         if rest > 0 and self._waiting:
             self._wake_batch(rest)
         else:

@@ -215,12 +215,10 @@ class Membership:
             raise AdminRefused("conflict", f"{why_not}; retry shortly")
         if adds:
             self._check_addition(member)
-            self._append_members_entry(self._configuration_for_next_entry().with_learner(member))
+            self._append_members(self._next_configuration().with_learner(member))
         else:
             self._check_removal(member.name)
-            self._append_members_entry(
-                self._configuration_for_next_entry().without_member(member.name)
-            )
+            self._append_members(self._next_configuration().without_member(member.name))
 
     def promote_learner_if_ready(self) -> None:
         """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
@@ -253,9 +251,7 @@ class Membership:
             self._catch_up_round = _CatchUpRound(*attempt, last, now)
         elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
             self._catch_up_round = None
-            self._append_members_entry(
-                self._configuration_for_next_entry().with_promoted_learner(name)
-            )
+            self._append_members(self._next_configuration().with_promoted_learner(name))
 
     # Safety checks.
 
@@ -330,7 +326,7 @@ class Membership:
     def _resolve_addresses(self, configuration: Configuration) -> tuple[Member, ...]:
         return resolve_member_addresses(configuration, self._configured_addresses, self._epoch)
 
-    def _configuration_for_next_entry(self) -> Configuration:
+    def _next_configuration(self) -> Configuration:
         """Return the current membership with up-to-date addresses and directory ids, as the basis of the next entry."""
         members = self.members
         if self._registry is not None:
@@ -345,7 +341,7 @@ class Membership:
             )
         return replace(self._history[-1], members=members)
 
-    def _append_members_entry(self, members: tuple[Member, ...]) -> None:
+    def _append_members(self, members: tuple[Member, ...]) -> None:
         command = messages.encode_members_entry(members, self._epoch)
         self.on_entry_appended(self._replica.append(command), command)
 

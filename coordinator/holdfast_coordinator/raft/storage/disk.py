@@ -183,9 +183,7 @@ class OsDirectory:
             os.close(descriptor)
             raise
         if size > LARGE_FILE_BYTES:
-            threading.Thread(
-                target=_truncate_in_steps_and_close, args=(descriptor, size), daemon=True
-            ).start()
+            threading.Thread(target=_shrink_and_close, args=(descriptor, size), daemon=True).start()
         else:
             os.close(descriptor)
 
@@ -278,7 +276,7 @@ class OsFile:
         os.close(self._descriptor)
 
 
-def _truncate_in_steps_and_close(descriptor: int, size: int) -> None:
+def _shrink_and_close(descriptor: int, size: int) -> None:
     """Truncate an unlinked file in small steps, then close it.
 
     A sync of any other file waits until the file system has recorded all freed space, which takes tens of milliseconds

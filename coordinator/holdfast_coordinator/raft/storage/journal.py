@@ -539,9 +539,7 @@ class Journal(list[Entry]):
                 damage.offset,
                 f"{damage.problem}, and a later segment follows, so synced data is corrupt",
             )
-        after = segments.find_next_valid_group_offset(
-            data, self._offset, self._next_group, self._directory_id
-        )
+        after = segments.find_next_group(data, self._offset, self._next_group, self._directory_id)
         if after is not None:
             problem = f"{damage.problem}, but valid entries follow at offset {after}, so synced data is corrupt"
             self._raise_corruption(name, damage.offset, problem)

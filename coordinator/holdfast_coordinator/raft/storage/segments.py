@@ -219,9 +219,7 @@ def is_partly_written(data: bytes, offset: int, directory_id: bytes) -> bool:
     )
 
 
-def find_next_valid_group_offset(
-    data: bytes, offset: int, sequence: int, directory_id: bytes
-) -> int | None:
+def find_next_group(data: bytes, offset: int, sequence: int, directory_id: bytes) -> int | None:
     """Return the offset of the next valid group header numbered above `sequence`, or None."""
     while (offset := data.find(GROUP_MAGIC, offset)) >= 0:
         fields = _parse_group_header(data, offset, directory_id)

@@ -261,7 +261,7 @@ class Cluster:
             if node is None:
                 continue
             received = [
-                self._deliver_due_messages(node, sender, name, now)
+                self._deliver_messages(node, sender, name, now)
                 for sender in self.names
                 if sender != name
             ]
@@ -290,9 +290,7 @@ class Cluster:
                 times.append(deadline + 1e-6)
         return max(min(times), self.clock.now) if times else None
 
-    def _deliver_due_messages(
-        self, node: ClusterNode, sender: str, receiver: str, now: float
-    ) -> bool:
+    def _deliver_messages(self, node: ClusterNode, sender: str, receiver: str, now: float) -> bool:
         link = self._links.get((sender, receiver))
         if not link or (sender, receiver) in self._held:
             return False

@@ -512,12 +512,10 @@ class PeerConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._last_sent_at = self._last_received_at = self._checked_at = self._now()
-        self._timer = asyncio.get_running_loop().call_later(
-            PING_SECONDS, self._ping_or_close_if_idle
-        )
+        self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._check_liveness)
         self._network.on_established(self)
 
-    def _ping_or_close_if_idle(self) -> None:
+    def _check_liveness(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._checked_at > 2 * PING_SECONDS:
@@ -526,6 +524,6 @@ class PeerConnection(asyncio.Protocol):
         self._checked_at = now
         if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
             return self.reject("silent peer")
-        self._timer = loop.call_later(PING_SECONDS, self._ping_or_close_if_idle)
+        self._timer = loop.call_later(PING_SECONDS, self._check_liveness)
         if now - self._last_sent_at >= PING_SECONDS:
             self.send_frame(b"")
