@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ssl
 import weakref
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
@@ -66,11 +66,7 @@ class TlsFiles:
 
     def context(self) -> ssl.SSLContext:
         """Build a new TLS context from the current contents of the files."""
-        return tls_context(
-            ca_file=self.ca_file,
-            certificate_file=self.certificate_file,
-            key_file=self.key_file,
-        )
+        return tls_context(**asdict(self))
 
 
 _files_by_context: Final[weakref.WeakKeyDictionary[ssl.SSLContext, TlsFiles]] = (

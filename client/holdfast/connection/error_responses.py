@@ -33,27 +33,19 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
         return other
     message = f"{code}: {detail}"
     status = http_status_of_error(response)
+    common: dict[str, Any] = {"code": code, "detail": detail, "status": status}
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
-        field = body.get("field")
-        return errors.BadRequest(message, code=code, detail=detail, status=status, field=field)
+        return errors.BadRequest(message, **common, field=body.get("field"))
     if code == wire.Code.PAYLOAD_MISMATCH:
         message = f"{describe_keys(keys[:1])} was first used with different arguments; a new request needs its own key"
-        return errors.PayloadMismatch(message, code=code, detail=detail, status=status)
+        return errors.PayloadMismatch(message, **common)
     if status in (401, 403):
-        return errors.NotAllowed(message, code=code, detail=detail, status=status)
+        return errors.NotAllowed(message, **common)
     if code == wire.Code.LIMIT_REACHED:
         after_ms = body.get("retry_after_ms")
-        return errors.LimitReached(
-            message,
-            code=code,
-            detail=detail,
-            status=status,
-            limit=body.get("limit"),
-            retry_after=None if after_ms is None else float(after_ms) / MS_PER_SECOND,
-        )
+        after = None if after_ms is None else float(after_ms) / MS_PER_SECOND
+        return errors.LimitReached(message, **common, limit=body.get("limit"), retry_after=after)
     if code == wire.Code.NO_LONGER_KEPT:
         first = int(body.get("first_revision") or 0)
-        return errors.NoLongerKept(
-            message, code=code, detail=detail, status=status, first_revision=first
-        )
-    return errors.Refused(message, code=code, detail=detail, status=status)
+        return errors.NoLongerKept(message, **common, first_revision=first)
+    return errors.Refused(message, **common)

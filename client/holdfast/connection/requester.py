@@ -152,10 +152,8 @@ class Requester:
                 outcome = _classify_transport_error(error)
             else:
                 self.has_responded = True
-                failed = (
-                    None if response.code is None else _failure_if_retryable(endpoint, response)
-                )
-                if failed is None:
+                failed = _classify_response(endpoint, response)
+                if isinstance(failed, Response):
                     return FinalResponse(response, state is not None and state.may_have_acted)
                 outcome = failed
             state = state or RetryState()
@@ -251,11 +249,7 @@ class Requester:
             response = await self.transport.attempt(endpoint, request, seconds=seconds)
         except (NotSent, NoResponse) as error:
             return _classify_transport_error(error)
-        return (
-            response
-            if response.code is None
-            else _failure_if_retryable(endpoint, response) or response
-        )
+        return _classify_response(endpoint, response)
 
     async def _fail_over(
         self,
@@ -316,13 +310,10 @@ class _RetryableFailure:
 
 def _classify_first_attempt(first: Response | FailedAttempt) -> Response | _RetryableFailure | None:
     """Classify the fast-path attempt of a waiting acquire; return None if it merely timed out."""
-    if isinstance(first, FailedAttempt):
-        return (
-            None
-            if isinstance(first.error, ResponseTimeout)
-            else _classify_transport_error(first.error)
-        )
-    return first if first.code is None else _failure_if_retryable(first.endpoint, first) or first
+    if not isinstance(first, FailedAttempt):
+        return _classify_response(first.endpoint, first)
+    error = first.error
+    return None if isinstance(error, ResponseTimeout) else _classify_transport_error(error)
 
 
 def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
@@ -333,9 +324,11 @@ def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
     )
 
 
-def _failure_if_retryable(endpoint: str, response: Response) -> _RetryableFailure | None:
-    """Return the failure to retry for an error response, or None if the response is definite."""
+def _classify_response(endpoint: str, response: Response) -> Response | _RetryableFailure:
+    """Return the response if it is definite, or else the failure to retry."""
     code = response.code
+    if code is None:
+        return response
     message = f"{endpoint}: {code}: {response.body.get('detail', '')}"
     if code in BUSY_CODES:
         after = float(response.body.get("retry_after_ms") or 0) / MS_PER_SECOND
@@ -346,7 +339,7 @@ def _failure_if_retryable(endpoint: str, response: Response) -> _RetryableFailur
         )
     if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(response) >= 500:
         return _RetryableFailure(FailureKind.UNKNOWN, message)
-    return None
+    return response
 
 
 def capped_wait_ms(seconds: float) -> int:
@@ -364,12 +357,10 @@ def _raise_retries_exhausted(state: RetryState) -> NoReturn:
     message = f"last: {state.last_error}{before}"
     if state.may_have_acted:
         raise UnknownOutcome(f"timed out with an unknown outcome ({message})")
+    if state.lasting_failures and state.unsent is not None:
+        raise unreachable_error(state.unsent, state.others)
     if state.lasting_failures:
-        raise (
-            Unreachable(state.last_error)
-            if state.unsent is None
-            else unreachable_error(state.unsent, state.others)
-        )
+        raise Unreachable(state.last_error)
     raise Unreachable(f"no node accepted the request before the timeout ({message})")
 
 

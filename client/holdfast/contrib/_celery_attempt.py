@@ -31,7 +31,7 @@ class TaskAttempt:
         self, call_task: Callable[[], Any], no_effect: tuple[type[Exception], ...]
     ) -> None:
         self._call_task = call_task
-        self._no_effect_exception_types = no_effect
+        self._no_effect_errors = no_effect
         self._recover: Callable[[], Any] | None = None
         self._has_started = self._is_not_done = False
         self.is_running = False
@@ -96,4 +96,4 @@ class TaskAttempt:
     def _may_have_acted(self) -> bool:
         error = self.body_error
         cause = error.exc if isinstance(error, Retry) else error
-        return self._has_started and not isinstance(cause, self._no_effect_exception_types)
+        return self._has_started and not isinstance(cause, self._no_effect_errors)

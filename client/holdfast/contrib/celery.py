@@ -36,7 +36,12 @@ import holdfast
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
 from holdfast.contrib._intercept import intercept
-from holdfast.decorator import KeyTemplates, current_grant, is_coroutine_or_generator, running_grant
+from holdfast.decorator import (
+    GrantScope,
+    KeyTemplates,
+    current_grant,
+    is_coroutine_or_generator,
+)
 from holdfast.exits import is_failure
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_usage
 
@@ -320,13 +325,12 @@ class LockedTask(_GuardedTask):
             grant = state.locks.enter_context(lock)
         except _TRANSIENT_ERRORS as error:
             return self._handle_refusal(error, keys)
-        before = running_grant.set(grant)
         state.is_locked = True
         try:
-            return body(*args, **kwargs)
+            with GrantScope(grant):
+                return body(*args, **kwargs)
         finally:
             state.is_locked = False
-            running_grant.reset(before)
 
     def _handle_refusal(self, error: Exception, keys: list[str]) -> str:
         """Return the stored result of a done key; otherwise requeue, drop or fail the task."""
@@ -398,7 +402,7 @@ class OnceTask(_GuardedTask):
         return retry
 
     @functools.cached_property
-    def _no_effect_exception_types(self) -> tuple[type[Exception], ...]:
+    def _no_effect_errors(self) -> tuple[type[Exception], ...]:
         given = self.once_no_effect
         return (given,) if isinstance(given, type) else tuple(given)
 
@@ -414,9 +418,7 @@ class OnceTask(_GuardedTask):
         ):
             recover = MethodType(recover, self)
         # Check the user's own values; the wrappers below would hide their faults.
-        OnceFunction(
-            self.run, self.once, recover=recover, no_effect=self._no_effect_exception_types
-        )
+        OnceFunction(self.run, self.once, recover=recover, no_effect=self._no_effect_errors)
 
         @functools.wraps(self.run)
         def body(*_args: Any, **_kwargs: Any) -> Any:
@@ -446,7 +448,7 @@ class OnceTask(_GuardedTask):
         self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
         client = client_of(self.app)
         check_usage(client._settings, self.once)
-        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_exception_types)
+        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_errors)
         with self._track_call(attempt):
             try:
                 return self._once_function.call(client, args, kwargs)

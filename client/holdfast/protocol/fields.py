@@ -32,9 +32,7 @@ def validate_key(field: str, value: str) -> str:
     """Validate and return a key, key prefix or pagination cursor."""
     if not value:
         raise bad_request(field, "is empty")
-    # A character takes at most 4 bytes, so short values need no encoding.
-    if len(value) * 4 > wire.KEY_BYTES_MAX and len(value.encode()) > wire.KEY_BYTES_MAX:
-        raise bad_request(field, f"is longer than {wire.KEY_BYTES_MAX} bytes of UTF-8")
+    validate_payload_size(field, value, wire.KEY_BYTES_MAX)
     if _CONTROL.search(value):
         raise bad_request(field, "has a control character")
     return value
@@ -134,6 +132,7 @@ def validate_required_label(field: str, value: str, bytes_max: int) -> str:
 
 def validate_payload_size(field: str, value: str, bytes_max: int) -> str:
     """Check the size of application-defined text and return it."""
+    # A character takes at most 4 bytes, so short values need no encoding.
     if len(value) * 4 > bytes_max and len(value.encode()) > bytes_max:
         raise bad_request(field, f"is longer than {bytes_max} bytes of UTF-8")
     return value

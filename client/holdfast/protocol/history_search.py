@@ -33,16 +33,10 @@ class HistorySearch:
         read, found = self._read, self.found
         records, self._after = event_log.search_key_events(read.key, self._after, BLOCKS_PER_STEP)
         for record in records:
-            if not _is_in_time_range(record, read):
+            if not read.includes(record.wall_ms):
                 continue
             if len(found) == read.limit:
                 self.following = found[-1].revision
                 return True
             found.append(record)
         return self._after >= event_log.last_revision
-
-
-def _is_in_time_range(record: EventRecord, read: KeyHistoryQuery) -> bool:
-    if read.from_ms is not None and record.wall_ms < read.from_ms:
-        return False
-    return read.to_ms is None or record.wall_ms <= read.to_ms

@@ -80,6 +80,11 @@ class KeyHistoryQuery:
     after: int
     limit: int
 
+    def includes(self, wall_ms: int) -> bool:
+        """Return whether a wall-clock time is in the requested range."""
+        is_early = self.from_ms is not None and wall_ms < self.from_ms
+        return not is_early and (self.to_ms is None or wall_ms <= self.to_ms)
+
 
 # -- sessions --------------------------------------------------------------------------------------------------------------
 

@@ -100,18 +100,8 @@ def _encode_for_hashing(value: Any) -> str:
 
 
 def _encode_mapping(value: Mapping[Any, Any]) -> str:
-    return (
-        "{"
-        + "".join(
-            sorted(
-                [
-                    _encode_for_hashing(key) + _encode_for_hashing(each)
-                    for key, each in value.items()
-                ]
-            )
-        )
-        + "}"
-    )
+    items = [_encode_for_hashing(key) + _encode_for_hashing(each) for key, each in value.items()]
+    return "{" + "".join(sorted(items)) + "}"
 
 
 def _encode_decimal(value: Decimal) -> str:

@@ -93,7 +93,7 @@ class Session:
         self._clock = requester.clock
         self._request_timeout = request_timeout
         self._callbacks = callbacks
-        self._discard_finished_task = forget
+        self._forget_hold = forget
         self._background = BackgroundTasks()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
@@ -365,7 +365,7 @@ class Session:
 
     def mark_completed(self, grant: Grant) -> None:
         """Unregister a hold whose completion the cluster has acknowledged."""
-        self._discard_finished_task(grant)
+        self._forget_hold(grant)
         grant._mark_released()
         self._holds.pop(grant.token, None)
         self.end_if_idle()
@@ -454,7 +454,7 @@ class Session:
         """
         self._holds.pop(grant.token, None)
         is_newly_lost = grant._mark_lost(code, reason)
-        self._discard_finished_task(grant)
+        self._forget_hold(grant)
         if is_newly_lost:
             for cancel in list(grant._cancel_bodies):
                 cancel()

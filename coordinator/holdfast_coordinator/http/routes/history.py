@@ -97,11 +97,7 @@ class HistoryHandlers:
             for each in search.found
         ]
         late = context.late_writes.find_recent(
-            lambda each: (
-                each.key == read.key
-                and (read.from_ms or 0) <= each.wall_ms
-                and (read.to_ms is None or each.wall_ms <= read.to_ms)
-            )
+            lambda each: each.key == read.key and read.includes(each.wall_ms)
         )
         page = history_views.HistoryPage(read.key, records, search.following, first, last, late)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
