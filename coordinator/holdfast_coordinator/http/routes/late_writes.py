@@ -39,6 +39,4 @@ class RejectedStaleWriteLog:
 
     def find_recent(self, matches: Callable[[LateWriteView], bool]) -> list[LateWriteView]:
         """Return the most recent late-write reports that match a predicate, oldest first."""
-        return [each for each in self._reports.values() if matches(each)][
-            -REPORTS_PER_RESPONSE_MAX:
-        ]
+        return list(filter(matches, self._reports.values()))[-REPORTS_PER_RESPONSE_MAX:]

@@ -224,10 +224,9 @@ class HttpFastPath:
         )
 
     def _reject_as_overloaded(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
+        decode = _decode_msgpack_wait_time if is_msgpack else _decode_json_wait_time
         try:
-            wait_ms = (_decode_msgpack_wait_time if is_msgpack else _decode_json_wait_time)(
-                data
-            ).wait_ms
+            wait_ms = decode(data).wait_ms
         except msgspec.MsgspecError:
             wait_ms = None  # an invalid body is reported once the node has capacity
         if wait_ms:
@@ -319,28 +318,17 @@ class FastPathRequest(Submission):
         if self._identity is not UNRESTRICTED_IDENTITY:
             outcome = unscope_session_id(self._identity, self._client_operation, outcome)
         body, status = definition.answer(outcome), definition.status
-        if self._wants_msgpack:
-            return (
-                "granted",
-                status,
-                encode_http_response(status, _MSGPACK_HEADERS, _encode_msgpack(body)),
-            )
-        return "granted", status, encode_http_response(status, _JSON_HEADERS, _encode_json(body))
+        headers = _MSGPACK_HEADERS if self._wants_msgpack else _JSON_HEADERS
+        encoded = _encode_msgpack(body) if self._wants_msgpack else _encode_json(body)
+        return "granted", status, encode_http_response(status, headers, encoded)
 
     def _encode_error_response(self, problem: Problem) -> _RequestResult:
         code, status = problem.code.value, problem.status
         self._fast_path.context.metrics.count_rejected(code, problem.limit)
-        lines = [
-            f"{name}: {value}\r\n"
-            for name, value in problem_responses.build_error_headers(problem).items()
-        ]
-        return (
-            code,
-            status,
-            encode_http_response(
-                status, "".join(lines).encode(), problem_responses.encode_error_body(problem)
-            ),
-        )
+        headers = problem_responses.build_error_headers(problem)
+        head = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
+        body = problem_responses.encode_error_body(problem)
+        return code, status, encode_http_response(status, head, body)
 
     def _log_and_encode_internal_error(self, error: Exception) -> _RequestResult:
         problem_responses.log_internal_error(error, route=self._route.path, method=hdrs.METH_POST)
@@ -362,8 +350,7 @@ class FastPathRequest(Submission):
 def encode_http_response(status: int, headers: bytes, body: bytes) -> bytes:
     """Encode an HTTP/1.1 response, adding Content-Length, Date and Server to `headers`."""
     date = rfc822_formatted_time().encode()
-    length = len(body)
-    return _RESPONSE_TEMPLATE % (_STATUS_LINES[status], headers, length, date, body)
+    return _RESPONSE_TEMPLATE % (_STATUS_LINES[status], headers, len(body), date, body)
 
 
 def encode_overloaded_response(retry_after_ms: int) -> bytes:

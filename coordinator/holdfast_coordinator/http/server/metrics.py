@@ -8,6 +8,7 @@ exposed to every reader of the metrics. Node state is read at scrape time rather
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -51,6 +52,10 @@ _RENEW_ROUTE: Final = f"{wire.API_PREFIX}/sessions/renew"
 
 KNOWN_HTTP_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"})
 """HTTP methods that get their own metric label; all others are labelled `other` to bound cardinality."""
+
+
+_Family = type[GaugeMetricFamily | CounterMetricFamily]
+_Samples = Iterable[tuple[str, float]]
 
 
 class Metrics:
@@ -194,13 +199,8 @@ class _NodeMetricsCollector(Collector):
         report = self._node.report()
         counts = self._node.machine.counts()
         event_log = self._node.machine.event_log
-        build = GaugeMetricFamily(
-            "holdfast_build_info",
-            "Always 1; the label gives the Holdfast version.",
-            labels=("version",),
-        )
-        build.add_metric((__version__,), 1)
-        yield build
+        text = "Always 1; the label gives the Holdfast version."
+        yield _build_labelled(GaugeMetricFamily, "build_info", text, "version", [(__version__, 1)])
         gauges = (
             ("raft_leader", "1 on the leader, else 0.", int(status.leader == status.node)),
             ("raft_leader_known", "1 while a leader is reachable.", _has_leader(status, report)),
@@ -248,14 +248,8 @@ class _NodeMetricsCollector(Collector):
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
         yield from _collect_health_metrics(report.vitals)
         closed_by = {"delay": counts.delayed, "in_doubt": counts.in_doubt, "done": counts.done}
-        closed = GaugeMetricFamily(
-            "holdfast_closed_keys",
-            "Unheld keys that cannot be acquired, by reason.",
-            labels=("by",),
-        )
-        for by, count in closed_by.items():
-            closed.add_metric((by,), count)
-        yield closed
+        text = "Unheld keys that cannot be acquired, by reason."
+        yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", closed_by.items())
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
             ("grants", "Locks granted by the cluster.", counts.grants_total),
@@ -271,20 +265,11 @@ class _NodeMetricsCollector(Collector):
         )
         for name, text, value in counters:
             yield CounterMetricFamily(f"holdfast_{name}", text, value=value)
-        frames = CounterMetricFamily(
-            "holdfast_raft_frames_rejected",
-            "Rejected frames from other nodes, by reason.",
-            labels=("reason",),
-        )
-        for reason, count in sorted(status.rejected.items()):
-            frames.add_metric((reason,), count)
-        yield frames
-        snapshots = CounterMetricFamily(
-            "holdfast_snapshots", "Attempts to take a snapshot.", labels=("outcome",)
-        )
-        for outcome, count in storage.snapshots.items():
-            snapshots.add_metric((outcome,), count)
-        yield snapshots
+        text = "Rejected frames from other nodes, by reason."
+        rejected = sorted(status.rejected.items())
+        yield _build_labelled(CounterMetricFamily, "raft_frames_rejected", text, "reason", rejected)
+        text, snapshots = "Attempts to take a snapshot.", storage.snapshots.items()
+        yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)
 
 
 def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
@@ -301,12 +286,18 @@ def _collect_health_metrics(vitals: ProcessHealth) -> Iterator[Metric]:
     if vitals.disk_free_bytes is not None:
         text = "Free bytes on the file system of the data directory."
         yield GaugeMetricFamily("holdfast_disk_free_bytes", text, value=vitals.disk_free_bytes)
-    expiry = GaugeMetricFamily(
-        "holdfast_certificate_not_after_seconds",
-        "Certificate expiry in Unix seconds, by configuration setting.",
-        labels=("use",),
-    )
-    for certificate in vitals.certificates:
-        if certificate.not_after_ms is not None:
-            expiry.add_metric((certificate.use,), certificate.not_after_ms / 1000)
-    yield expiry
+    text = "Certificate expiry in Unix seconds, by configuration setting."
+    expiry = [
+        (each.use, each.not_after_ms / 1000)
+        for each in vitals.certificates
+        if each.not_after_ms is not None
+    ]
+    yield _build_labelled(GaugeMetricFamily, "certificate_not_after_seconds", text, "use", expiry)
+
+
+def _build_labelled(kind: _Family, name: str, text: str, label: str, samples: _Samples) -> Metric:
+    """Build a metric with one label from pairs of label value and number."""
+    family = kind(f"holdfast_{name}", text, labels=(label,))
+    for value, number in samples:
+        family.add_metric((value,), number)
+    return family

@@ -416,11 +416,11 @@ class StreamConnection:
         for name, tracked in sessions:
             if machine.has_session_ended(tracked.session):
                 del self._sessions[name]
-                self.queue_entry(frames.build_session_ended_notice(name))
+                self.queue_entry((stream_wire.ENDED, 0, name))
                 continue
             tokens = machine.unacknowledged_forced_tokens(tracked.session)
             if not tracked.forced.issuperset(tokens):
-                self.queue_entry(frames.build_force_release_notice(name, tuple(tokens)))
+                self.queue_entry((stream_wire.FORCED, 0, name, tuple(tokens)))
             self._sessions[name] = _TrackedSession(tracked.session, frozenset(tokens))
         return len(sessions) + 1
 

@@ -385,13 +385,3 @@ def build_success_response(call: int, outcome: Outcome | Unknown) -> tuple[Any, 
 def build_error_entry(call: int, problem: Problem) -> tuple[Any, ...]:
     """Build the error response entry for request number `call`."""
     return (stream_wire.REFUSED, call, problem.status, problem.body())
-
-
-def build_session_ended_notice(session: str) -> tuple[Any, ...]:
-    """Build the entry that notifies a client that its session has ended."""
-    return (stream_wire.ENDED, 0, session)
-
-
-def build_force_release_notice(session: str, tokens: tuple[int, ...]) -> tuple[Any, ...]:
-    """Build the entry that notifies a client that an operator force-released its holds."""
-    return (stream_wire.FORCED, 0, session, tokens)
