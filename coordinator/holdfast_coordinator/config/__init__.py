@@ -157,7 +157,7 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         quota_labels=quotas.labels,
         secret=secret or well_known,
         has_secret=secret is not None,
-        raft_tls=_validate_raft_tls(path, "$.raft_tls", raw.raft_tls),
+        raft_tls=_validate_raft_tls(path, raw.raft_tls),
         warnings=tuple(warnings),
         http_tls=_validate_http_tls(path, raw.http_tls),
         access=access_rules,
@@ -188,19 +188,15 @@ def _expand_path(path: Path, where: str, raw: str, base_dir: Path | None = None)
         raise ConfigError(path, where, str(error)) from None
 
 
-def _validate_raft_tls(path: Path, where: str, raw: RaftTlsSection | None) -> TlsSettings | None:
+def _validate_raft_tls(path: Path, raw: RaftTlsSection | None) -> TlsSettings | None:
     """Validate the TLS file names without reading the files, which may be on another machine."""
     if raw is None:
         return None
-    for name in RaftTlsSection.__struct_fields__:
-        value = getattr(raw, name)
+    files = {f"$.raft_tls.{name}": value for name, value in msgspec.structs.asdict(raw).items()}
+    for where, value in files.items():
         if not value or "\0" in value:
-            raise ConfigError(path, f"{where}.{name}", f"{value!r} is not a file name")
-    files = (
-        _expand_path(path, f"{where}.{name}", getattr(raw, name))
-        for name in RaftTlsSection.__struct_fields__
-    )
-    return TlsSettings(path.parent, *files)
+            raise ConfigError(path, where, f"{value!r} is not a file name")
+    return TlsSettings(path.parent, *(_expand_path(path, *each) for each in files.items()))
 
 
 def _resolve_log_settings(path: Path, raw: LogSettings, environ: Mapping[str, str]) -> LogSettings:

@@ -182,12 +182,12 @@ class CertificateReloader(Generic[T]):
         self._paths = tuple(paths)
         self._load = load
         self._owner = owner
-        self._versions = _file_stat_signatures(self._paths)
+        self._versions = tuple(map(_file_stat_signature, self._paths))
         self._contexts = load()
 
     def contexts(self) -> T:
         """Return the TLS contexts, reloading them if `stat` shows that a file has changed."""
-        versions = _file_stat_signatures(self._paths)
+        versions = tuple(map(_file_stat_signature, self._paths))
         if versions != self._versions:
             # Record the versions before reading: if the files change in between, the next connection reloads them.
             self._versions = versions
@@ -208,11 +208,6 @@ class PeerCertificates(CertificateReloader[PeerTlsContexts]):
         """Load the certificates of `node`, or raise `CertificateError`."""
         paths = (files.ca, files.certificate, files.key)
         super().__init__(paths, lambda: load(files, node), f"node {node}")
-
-
-def _file_stat_signatures(paths: Sequence[Path]) -> tuple[tuple[int, int, int] | None, ...]:
-    """Return the modification time, size and inode of each file, to detect changes."""
-    return tuple(_file_stat_signature(path) for path in paths)
 
 
 def _file_stat_signature(path: Path) -> tuple[int, int, int] | None:

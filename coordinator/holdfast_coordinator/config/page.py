@@ -269,11 +269,8 @@ def _setting_cells(field: SettingField, setting: SettingDoc | None) -> tuple[str
     if setting is not None:
         limits = "" if setting.limits is None else str(setting.limits)
         return setting.unit, _format_default(field), limits, setting.description
-    words = (
-        ", ".join(f"`{word}`" for word in get_args(field.type))
-        if get_origin(field.type) is Literal
-        else ""
-    )
+    choices = get_args(field.type) if get_origin(field.type) is Literal else ()
+    words = ", ".join(f"`{word}`" for word in choices)
     return _unit_of_type(field), _format_default(field), words, _find_description(field)
 
 

@@ -75,11 +75,8 @@ def _check_quota(path: Path, where: str, quota: QuotaSection) -> None:
         if text is not None and not 1 <= len(text.encode()) <= bytes_max:
             detail = f"{values.format_value(where, text)} must be 1 to {bytes_max} bytes long"
             raise ConfigError(path, f"{where}.{name}", detail)
-    limits = {
-        name: getattr(quota, name)
-        for name in _QUOTA_LIMIT_NAMES
-        if getattr(quota, name) is not None
-    }
+    given = {name: getattr(quota, name) for name in _QUOTA_LIMIT_NAMES}
+    limits = {name: value for name, value in given.items() if value is not None}
     if not limits:
         raise ConfigError(
             path, where, f"the quota sets no limit; set one of {', '.join(_QUOTA_LIMIT_NAMES)}"

@@ -259,9 +259,7 @@ class ClusterConfig:
             if self.http_tls is not None:
                 shown = self.http_tls.files_for_node(node)
                 server_certificates.load_server_context(shown)
-                authorities = (
-                    [] if self.raft_tls is None else [self.raft_tls.files_for_node(node).ca]
-                )
+                authorities = [] if self.raft_tls is None else [files.ca]
                 if shown.ca is not None:
                     authorities.append(shown.ca)
                 host = self.node(node).http.host

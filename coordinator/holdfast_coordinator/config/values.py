@@ -16,6 +16,7 @@ import msgspec
 
 from holdfast.reading import spelling
 
+_WHOLE_NUMBER: Final = "; write a whole number"
 _SHOWN_CHARS_MAX: Final = 80
 _TYPOGRAPHIC_QUOTES: Final = "\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b\u00ab\u00bb"
 _NUMBER_WITH_UNIT: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]*)")
@@ -124,23 +125,15 @@ def suggest_integer_spelling(where: str, value: object) -> str:
         return f"; write {re.sub(r'[^0-9]', '', text)}"
     match = _NUMBER_WITH_UNIT.fullmatch(text)
     if match is None:
-        return "; write a whole number"
+        return _WHOLE_NUMBER
     number, unit = match.groups()
-    if not unit:
-        return (
-            f"; write {int(number)} without quotation marks"
-            if number.isdecimal()
-            else "; write a whole number"
-        )
+    if not unit and number.isdecimal():
+        return f"; write {int(number)} without quotation marks"
     for part, units, divisor, unit_name in _UNITS:
         if part in f"{where}_" and unit in units:
             amount = float(number) * units[unit] / divisor
-            return (
-                f"; write {amount:.0f} ({unit_name})"
-                if amount.is_integer()
-                else "; write a whole number"
-            )
-    return "; write the number alone"
+            return f"; write {amount:.0f} ({unit_name})" if amount.is_integer() else _WHOLE_NUMBER
+    return "; write the number alone" if unit else _WHOLE_NUMBER
 
 
 def format_value(where: str, value: object) -> str:
@@ -162,10 +155,7 @@ def _normalize_section(
     fields = {each.encode_name: each for each in msgspec.structs.fields(struct)}
     normalized = {}
     for name, each in value.items():
-        if (
-            isinstance(name, str)
-            and (invisible := spelling.find_invisible_character(name)) is not None
-        ):
+        if isinstance(name, str) and (invisible := spelling.find_invisible_character(name)):
             raise InvalidSettingValue(
                 where,
                 f"{name!r} has {spelling.describe_character(invisible[0])}; type an ordinary space",
