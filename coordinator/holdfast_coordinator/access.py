@@ -193,10 +193,8 @@ def parse_access(configured: AccessSettings, *, by_certificate: bool) -> Identit
             raise AccessConfigError(where, f"{each.name!r} {detail}")
     index: dict[bytes, tuple[tuple[bytes, Identity], ...]] = {}
     for digest, identity in digests.items():
-        index[digest[:_DIGEST_PREFIX_BYTES]] = (
-            *index.get(digest[:_DIGEST_PREFIX_BYTES], ()),
-            (digest, identity),
-        )
+        prefix = digest[:_DIGEST_PREFIX_BYTES]
+        index[prefix] = (*index.get(prefix, ()), (digest, identity))
     return IdentityRegistry(tuple(identities), configured.metrics_open, index, certificates)
 
 

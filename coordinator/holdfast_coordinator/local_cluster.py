@@ -211,15 +211,10 @@ class LocalCluster:
     async def _spawn(self, name: str, *options: str) -> None:
         # The nodes must exit even if this process is killed.
         supervised = ("--supervised-by", str(os.getpid()))
-        command = (
-            *("serve", "--node", name, "--config", str(self.config_path)),
-            *(*supervised, *options),
-        )
+        serve = (sys.executable, "-m", "holdfast", "serve", "--node", name)
+        command = (*serve, "--config", str(self.config_path), *supervised, *options)
         with (self.directory / f"{name}.log").open("ab") as output:
             self._processes[name] = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                "holdfast",
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,

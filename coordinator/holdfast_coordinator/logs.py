@@ -57,9 +57,7 @@ def configure(settings: LogSettings, node: str, stream: TextIO | None = None) ->
     """
     stream = stream or sys.stderr
     level = logging.getLevelNamesMapping()[settings.level.upper()]
-    sample_as_json_lines = settings.format == "console" or (
-        settings.format == "auto" and stream.isatty()
-    )
+    is_console = settings.format == "console" or (settings.format == "auto" and stream.isatty())
     shared: list[Any] = [
         structlog.stdlib.add_logger_name,
         structlog.processors.add_log_level,
@@ -77,7 +75,7 @@ def configure(settings: LogSettings, node: str, stream: TextIO | None = None) ->
     )
     last: list[Any] = (
         [_escape_control_characters, structlog.dev.ConsoleRenderer(colors=stream.isatty())]
-        if sample_as_json_lines
+        if is_console
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     )
     handler = logging.StreamHandler(stream)

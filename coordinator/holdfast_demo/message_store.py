@@ -10,6 +10,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final, NamedTuple, overload
 
 CONFLICTS_KEPT_MAX: Final = 3
@@ -180,10 +181,6 @@ def _conflict_reason(first: Message, second: Message) -> str | None:
         return "all collect messages of a payment must have the same amount"
     if first.payment.casefold().lstrip("0") != second.payment.casefold().lstrip("0"):
         return None  # two ids with one hash
-    same = (first.customer, first.action, first.amount, first.currency) == (
-        second.customer,
-        second.action,
-        second.amount,
-        second.currency,
-    )
+    terms = attrgetter("customer", "action", "amount", "currency")
+    same = terms(first) == terms(second)
     return "their ids differ in capitals or leading zeros only" if same else None

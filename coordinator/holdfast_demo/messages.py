@@ -150,10 +150,8 @@ class _MessageValidator:
     def _read_records(self) -> None:
         # Hot loop for up to a million lines: one regular expression accepts an already normalized record.
         is_typed, is_plain = self._table.is_typed, _NORMALIZED_MESSAGE.fullmatch
-        record_payment, record_customer = (
-            self._ids["payment_id"].record_id,
-            self._ids["customer"].record_id,
-        )
+        record_payment = self._ids["payment_id"].record_id
+        record_customer = self._ids["customer"].record_id
         add, add_line, add_hash = self._messages.add, self._lines.append, self._id_hashes.append
         for count, (line, cells) in enumerate(self._table.rows()):
             if count and not count % _PROGRESS_LINES and self._progress is not None:

@@ -72,7 +72,7 @@ class RecordReader:
         file.seek(0)
         if self._size > FILE_BYTES_MAX:
             raise FileFormatError(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
-        self._encode_last_hold = tuple(columns)
+        self._columns = tuple(columns)
         self._optional = optional
         head = file.read(_HEAD_BYTES)
         file.seek(0)
@@ -81,7 +81,7 @@ class RecordReader:
         )
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
-        self._header = _find_header(beginning, self._encode_last_hold, optional)
+        self._header = _find_header(beginning, self._columns, optional)
         first = beginning.lstrip()[:1]
         self.is_typed = not isinstance(self._header, _CsvHeader) and (
             first in ("[", "{") or path.suffix.lower() in _JSON_SUFFIXES
@@ -126,7 +126,7 @@ class RecordReader:
     # -- JSON ----------------------------------------------------------------------------------------------------------
 
     def _read_json_lines_records(self) -> Iterator[tuple[int, Cells]]:
-        pick = itemgetter(*self._encode_last_hold)
+        pick = itemgetter(*self._columns)
         for number, line in _numbered_lines(self._text):
             if len(line) > LINE_CHARS_MAX:
                 yield number, f"longer than {LINE_CHARS_MAX} characters"
@@ -157,17 +157,17 @@ class RecordReader:
         if not isinstance(found, _JsonPairs):
             return "not a JSON object"
         members = dict(found)
-        if len(members) == len(found) and all(map(members.__contains__, self._encode_last_hold)):
+        if len(members) == len(found) and all(map(members.__contains__, self._columns)):
             return self._with_optional_json_field(
-                [members[column] for column in self._encode_last_hold], members
+                [members[column] for column in self._columns], members
             )
         members = {}
         for name, value in found:
             column = _normalize_column_name(name)
-            if column in members and column in (*self._encode_last_hold, self._optional):
+            if column in members and column in (*self._columns, self._optional):
                 return f"{column}: appears twice"
             members[column] = value
-        return [members.get(column) for column in (*self._encode_last_hold, self._optional)]
+        return [members.get(column) for column in (*self._columns, self._optional)]
 
     def _with_optional_json_field(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
         """Append the optional member, under any spelling of its name, to the required cells."""

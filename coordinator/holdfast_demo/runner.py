@@ -80,6 +80,7 @@ def run(
 ) -> int:
     """Validate the arguments of `run_demo`, run the demo, print its report and return the exit code."""
     out, err = _PipeAwareConsole(), Console(stderr=True)
+    print_error = partial(err.print, markup=False, soft_wrap=True)
     if not WORKERS_MIN <= workers <= WORKERS_MAX:
         err.print(
             f"the demo needs {WORKERS_MIN} to {WORKERS_MAX} workers, not {workers}", markup=False
@@ -88,22 +89,16 @@ def run(
     try:
         parsed = _read_with_progress(SAMPLE_FILE if messages is None else messages, err)
     except MessageFileError as error:
-        err.print(str(error), markup=False, soft_wrap=True)
+        print_error(str(error))
         return 2
     view = ProgressDisplay(out, quiet=json_output)
     print_malformed_lines(view, parsed)
     if not any(message.action == "collect" for message in parsed.messages):
         found = "no collect" if parsed.messages else "not one usable message"
-        err.print(
-            f"{messages}: {found} in it, so there is nothing to show", markup=False, soft_wrap=True
-        )
+        print_error(f"{messages}: {found} in it, so there is nothing to show")
         return 2
     if all(each.customer in TEST_CUSTOMERS for each in parsed.messages if each.action == "collect"):
-        err.print(
-            f"{messages}: every collect is for a test customer; add one that can succeed",
-            markup=False,
-            soft_wrap=True,
-        )
+        print_error(f"{messages}: every collect is for a test customer; add one that can succeed")
         return 2
     chosen = secrets.randbits(32) if seed is None else seed
     plan = DemoPlan(
@@ -120,7 +115,7 @@ def run(
         return 1
     except _Interrupted as interrupted:
         shutil.rmtree(directory, ignore_errors=True)
-        err.print("interrupted; everything was stopped", markup=False, soft_wrap=True)
+        print_error("interrupted; everything was stopped")
         return 128 + interrupted.number
     if json_output:
         out.file.write(json.dumps(summary.as_json() | {"seed": plan.seed}) + "\n")
@@ -130,7 +125,7 @@ def run(
     if summary.ok or without_fence or without_once:
         shutil.rmtree(directory, ignore_errors=True)
     else:
-        err.print(f"the process logs are in {directory}", markup=False, soft_wrap=True)
+        print_error(f"the process logs are in {directory}")
     return 0 if summary.ok else 1
 
 

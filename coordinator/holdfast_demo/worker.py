@@ -46,10 +46,8 @@ class Worker:
             settings.provider, settings.provider_timeout_seconds, self._injector
         )
         ledger = cast("AsyncLedger", injection.FaultInjectingLedger(books, self._injector))
-        create = (
-            unsafe_handler.create_handlers if settings.without_once else handler.create_handlers
-        )
-        self._handlers = create(client, provider, ledger)
+        module = unsafe_handler if settings.without_once else handler
+        self._handlers: handler.Handlers = module.create_handlers(client, provider, ledger)
 
     async def process(self, delivery: int, message: Message) -> DeliveryReport:
         """Run the handler of a message in a task of its own, and return the outcome."""

@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, Directory, File
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable
     from pathlib import Path
 
 FORMAT_VERSION = 1
@@ -352,29 +352,23 @@ class SnapshotStore:
 
     def remove_older_snapshots(self) -> None:
         """Remove all snapshots older than the current one; trim or reset the journal first."""
-        if self.newest is None:
-            return
-        self._remove(
-            name
-            for name in self._files.names()
-            if 0 < parse_snapshot_index(name) < self.newest.index
-        )
+        if (newest := self.newest) is not None:
+            self._remove_matching(lambda name: 0 < parse_snapshot_index(name) < newest.index)
 
     def remove_temporary_files(self) -> None:
         """Remove leftover temporary snapshot files; safe only at startup, before any writer exists."""
-        self._remove(
-            name
-            for name in self._files.names()
-            if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX)
+        self._remove_matching(
+            lambda name: name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX)
         )
 
     def remove(self, name: str) -> None:
         """Remove an unwanted temporary snapshot file, if it exists."""
-        self._remove(each for each in self._files.names() if each == name)
+        self._remove_matching(lambda each: each == name)
 
-    def _remove(self, names: Iterator[str]) -> None:
+    def _remove_matching(self, matches: Callable[[str], bool]) -> None:
+        names = self._files.names()
         try:
-            for name in list(names):
+            for name in filter(matches, names):
                 self._files.remove(name)
         except OSError as error:
             raise SnapshotError(

@@ -349,10 +349,8 @@ class Journal(list[Entry]):
         assert segment is not None  # noqa: S101 - `_current_segment_file`, inlined to save a call per entry
         segment.write(self._offset, data)
         segment.sync()
-        is_seal = not entries and (self._disk_first_index, self._disk_next_index) == (
-            first,
-            self._next_index,
-        )
+        on_disk = (self._disk_first_index, self._disk_next_index)
+        is_seal = not entries and on_disk == (first, self._next_index)
         self._disk_first_index, self._disk_next_index = first, self._next_index
         self._disk_commit_index = header.commit_index
         if self._segment_starts[-1][1] > keep_to + 1:
@@ -495,11 +493,8 @@ class Journal(list[Entry]):
         if replay.is_empty:
             replay.begin(header.first_index)
             self._next_group, self._chain_crc = header.first_group, header.chain
-        if (header.number, header.first_group, header.chain) != (
-            number,
-            self._next_group,
-            self._chain_crc,
-        ):
+        expected = (number, self._next_group, self._chain_crc)
+        if (header.number, header.first_group, header.chain) != expected:
             self._raise_corruption(
                 name, 0, "this journal segment does not continue the segment before it"
             )
@@ -510,11 +505,8 @@ class Journal(list[Entry]):
                 problem = f"the log has a gap: record group {group.sequence} continues at entry {group.keep_to + 1}"
                 self._raise_corruption(name, segments.GROUPS_OFFSET, problem)
             self._record_replayed_group(group, replay.next)
-        self._segment_number, self._next_group, self._chain_crc = (
-            number,
-            contents.next_group,
-            contents.chain,
-        )
+        self._segment_number = number
+        self._next_group, self._chain_crc = contents.next_group, contents.chain
         self._offset, self._reserved_bytes = contents.end, len(data)
         if contents.damage is not None:
             self._raise_unless_torn_tail(name, data, contents.damage, is_last=is_last)
@@ -522,7 +514,7 @@ class Journal(list[Entry]):
             self._raise_corruption(name, len(data), "the journal segment has been truncated")
         if not is_last:
             self._closed_bytes[number] = len(data)
-        if is_last:
+        else:
             self._last_group = (contents.last, data[contents.last : contents.end])
             self._file = self._files.open(name)
             self._is_torn = contents.damage is not None
