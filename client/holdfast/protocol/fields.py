@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from holdfast.table import Limits
 
+LIST_LIMIT_DEFAULT: Final = 100
+
 _SESSION_ID = re.compile(
     rf"[A-Za-z0-9._~-]{{{wire.SESSION_ID_CHARS_MIN},{wire.SESSION_ID_CHARS_MAX}}}"
 )
@@ -144,10 +146,10 @@ def validate_range(field: str, value: int, low: int, high: int) -> None:
         raise bad_request(field, f"is {_format_integer(value)}; it must be from {low} to {high}")
 
 
-def validate_page_size(value: int | None, default: int, limit_max: int) -> int:
+def validate_page_size(value: int | None, limit_max: int) -> int:
     """Return the validated page size, or the default capped at `limit_max` if none was requested."""
     if value is None:
-        return min(default, limit_max)
+        return min(LIST_LIMIT_DEFAULT, limit_max)
     validate_range("limit", value, 1, limit_max)
     return value
 

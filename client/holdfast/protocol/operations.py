@@ -6,7 +6,7 @@ Invalid ranges, lengths and combinations raise a 400 `Problem` that names the fi
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from holdfast import wire
 from holdfast.protocol import fields
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from holdfast.table import Limits
     from holdfast.table.outcomes import ClosedBy
     from holdfast.table.top import RankBy
-
-LIST_LIMIT_DEFAULT: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,21 +282,19 @@ def parse_read_locks_request(
         return SingleLockQuery(fields.validate_key("key", body.key))
     prefix = fields.validate_prefix(body.prefix)
     after = None if body.after is None else fields.validate_key("after", body.after)
-    return LockPageQuery(
-        prefix, after, fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
-    )
+    return LockPageQuery(prefix, after, fields.validate_page_size(body.limit, limit_max))
 
 
 def parse_closed_keys_request(body: bodies.ListClosedKeysBody, limit_max: int) -> ClosedKeysQuery:
     """Validate a request for a page of closed keys."""
     after = None if body.after is None else fields.validate_key("after", body.after)
-    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    limit = fields.validate_page_size(body.limit, limit_max)
     return ClosedKeysQuery(fields.validate_prefix(body.prefix), body.by, after, limit)
 
 
 def parse_top_locks_request(body: bodies.TopLocksBody, limit_max: int) -> TopLocksQuery:
     """Validate a request for the most contended or longest-held locks."""
-    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    limit = fields.validate_page_size(body.limit, limit_max)
     return TopLocksQuery(fields.validate_prefix(body.prefix), body.by, limit)
 
 
@@ -312,7 +308,7 @@ def parse_sessions_request(body: bodies.ListSessionsBody, limit_max: int) -> Ses
         fields.validate_label("session_ref", body.session_ref, wire.OWNER_BYTES_MAX)
     if body.token is not None:
         fields.validate_token(body.token)
-    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    limit = fields.validate_page_size(body.limit, limit_max)
     owner = fields.validate_owner(body.owner) or ""
     return SessionsQuery(owner, body.session_ref, body.token, limit)
 
@@ -342,5 +338,5 @@ def parse_history_request(body: bodies.HistoryBody, limit_max: int) -> KeyHistor
             fields.validate_range(name, value, 0, wire.INTEGER_MAX)
     if body.from_ms is not None and body.to_ms is not None and body.to_ms < body.from_ms:
         raise bad_request("to_ms", "must not be before from_ms")
-    limit = fields.validate_page_size(body.limit, LIST_LIMIT_DEFAULT, limit_max)
+    limit = fields.validate_page_size(body.limit, limit_max)
     return KeyHistoryQuery(key, body.from_ms, body.to_ms, body.after or 0, limit)

@@ -86,26 +86,25 @@ class HoldRegistry:
 
     def manual_grants(self) -> list[Grant]:
         """Return the valid grants that were acquired by `acquire_lock`."""
-        held = [grant for on_key in self._by_key.values() for grant in on_key.values()]
-        return [
-            each for each in held if each.token in self._manual_tokens and each.remaining() > 0.0
-        ]
+        manual = [each for each in self._all_grants() if each.token in self._manual_tokens]
+        return [each for each in manual if each.remaining() > 0.0]
 
     def held_by_running_threads(self, closing: threading.Thread) -> list[Grant]:
         """Return the grants of all running threads except `closing`."""
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = {each for each in threading.enumerate() if each is not closing}
-        held = {grant.token: grant for on_key in self._by_key.values() for grant in on_key.values()}
+        held = {grant.token: grant for grant in self._all_grants()}
         return [each for each in held.values() if getattr(each._holder, "thread", None) in running]
 
     def mark_open_holds_failed(self, *, include_plain: bool) -> None:
         """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
-        for on_key in self._by_key.values():
-            for grant in on_key.values():
-                if grant._outcome is None and (
-                    include_plain or grant.token not in self._manual_tokens
-                ):
-                    grant.mark_failed()
+        for grant in self._all_grants():
+            if grant._outcome is None and (include_plain or grant.token not in self._manual_tokens):
+                grant.mark_failed()
+
+    def _all_grants(self) -> list[Grant]:
+        """Return each grant once for each of its keys."""
+        return [grant for on_key in self._by_key.values() for grant in on_key.values()]
 
     def are_manual(self, tokens: Collection[int]) -> bool:
         """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""

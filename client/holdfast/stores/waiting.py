@@ -71,7 +71,6 @@ class WaiterWakeups:
 async def wait_for_grant(
     request: StoreAcquireRequest,
     poll: Callable[[bool], Awaitable[Granted | QueuedAcquireState]],
-    *,
     wakes: WaiterWakeups,
     ready: Callable[[], Awaitable[bool]],
     clock: Clock,

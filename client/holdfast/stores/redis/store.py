@@ -214,12 +214,7 @@ class RedisStore:
             return Granted(int(found["token"]), request.keys, left, previous, horizon)
 
         granted = await wait_for_grant(
-            request,
-            poll,
-            wakes=self._wakes,
-            ready=self._ensure_subscribed,
-            clock=self._clock,
-            draw=self._draw,
+            request, poll, self._wakes, self._ensure_subscribed, self._clock, self._draw
         )
         self._granted.add(request.session, request.request_id, granted)
         return granted

@@ -179,12 +179,7 @@ class SqlStore:
             return outcome
 
         granted = await wait_for_grant(
-            request,
-            poll,
-            wakes=self._wakes,
-            ready=self._ensure_listening,
-            clock=self._clock,
-            draw=self._draw,
+            request, poll, self._wakes, self._ensure_listening, self._clock, self._draw
         )
         self._granted.add(request.session, request.request_id, granted)
         return granted

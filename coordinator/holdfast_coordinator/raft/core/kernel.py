@@ -276,9 +276,9 @@ class Kernel:
                 if message.entries and not self._raft.is_leader:
                     self._is_tick_due = was_tick_due
             case messages.Ack():
-                is_key_held_by_token = message.success and message.term == self._raft.term
+                is_accepted = message.success and message.term == self._raft.term
                 self._replication.on_ack(peer, message)
-                if is_key_held_by_token and message.next_index - 1 <= self._raft.commit_index:
+                if is_accepted and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
             case messages.VoteRequest():
                 self._election.on_vote_request(peer, message)
