@@ -190,7 +190,7 @@ _LAZY_NAMES = {
 """The public names that are imported at first use, by submodule."""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
 
-_moved.install()
+_moved.install_alias_finder()
 
 
 def __getattr__(name: str) -> object:

@@ -51,6 +51,6 @@ class _AliasLoader:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
 
 
-def install() -> None:
+def install_alias_finder() -> None:
     """Register the import hook that resolves the old module paths."""
     sys.meta_path.append(_AliasFinder)

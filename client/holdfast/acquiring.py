@@ -85,7 +85,7 @@ class Acquirer:
                 held._is_unclean_on_error |= options.unclean_on_error
                 return held
             holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
-        context = self._contexts.get_name(holder, options.context, is_holding)
+        context = self._contexts.context_name_of(holder, options.context, is_holding)
         now = started_at = wait_until = self._clock.now()
         own_ttl = None
         if options is not DEFAULTS:
@@ -97,7 +97,7 @@ class Acquirer:
                 session = self._sessions.shared_session_if_usable(now) if own_ttl is None else None
                 if session is None:
                     self._check_open()
-                    session = await self._sessions.session(own_ttl)
+                    session = await self._sessions.get_or_open_session(own_ttl)
             except Unreachable as error:
                 if not replaced:
                     if await self._back_off_if_cluster_starting(error, options, started_at):
@@ -125,7 +125,7 @@ class Acquirer:
                         return grant
             finally:
                 if own_ttl is not None:
-                    session.retire()  # a dedicated session ends with its only hold
+                    session.stop_accepting_acquires()  # a dedicated session ends with its only hold
             now = self._clock.now()
             if isinstance(response, Response) and _is_final_refusal(response):
                 if not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
@@ -171,7 +171,7 @@ class Acquirer:
             if options.mode != "exclusive":
                 make = _new_shared_grant
         grant = make()
-        grant._begin(granted, lease, bound, self._clock, holder, hooks)
+        grant._init_from_response(granted, lease, bound, self._clock, holder, hooks)
         grant._session = session
         grant._is_attempt = type(options) is AttemptOptions
         grant._is_unclean_on_error = options.unclean_on_error

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 
-async def checkpoint(grant: Grant, value: str) -> None:
+async def store_checkpoint(grant: Grant, value: str) -> None:
     """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
-    check_text("a checkpoint", value)
+    require_string("a checkpoint", value)
     grant._checkpoint_number += 1
     session = _require_held_session(grant)
     response = await session.request(
@@ -41,7 +41,7 @@ async def checkpoint(grant: Grant, value: str) -> None:
         await _raise_refusal(session, grant, response)
 
 
-async def complete(
+async def complete_with_result(
     grant: Grant, result: str, retain: float, key: str | Sequence[str] | None = None
 ) -> None:
     """Validate and store a result and end the hold, for a grant of either the asynchronous or the blocking API."""
@@ -50,11 +50,11 @@ async def complete(
             "a `once` function completes by returning its result; do not call complete()"
         )
     grant._is_unclean_on_error = True
-    check_text("a result", result)
-    await store_result(grant, result, check_retain(retain), _keys_to_complete(grant, key))
+    require_string("a result", result)
+    await send_completion(grant, result, retention_to_ms(retain), _keys_to_complete(grant, key))
 
 
-async def store_result(
+async def send_completion(
     grant: Grant, result: str, retain_ms: int, keys: list[str] | None = None
 ) -> None:
     """Complete the hold with a checked result."""
@@ -141,7 +141,7 @@ class AsyncGrant(Grant):
             Unsuitable: The store is SQL or Redis.
             TypeError: `value` is not a string.
         """
-        await checkpoint(self, value)
+        await store_checkpoint(self, value)
 
     async def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
@@ -163,16 +163,16 @@ class AsyncGrant(Grant):
             Unreachable: No node took the request.
             Unsuitable: The store is Redis.
         """
-        await complete(self, result, retain, key)
+        await complete_with_result(self, result, retain, key)
 
 
-def check_text(what: str, text: str) -> None:
+def require_string(what: str, text: str) -> None:
     """Raise `TypeError` unless `text` is a string. The cluster checks its length."""
     if not isinstance(text, str):
         raise TypeError(f"{what} must be text, not {type(text).__name__}")
 
 
-def check_retain(retain: float) -> int:
+def retention_to_ms(retain: float) -> int:
     """Convert a retention time from seconds to milliseconds; raise `ValueError` if it is out of range."""
     retain_ms = retain * wire.MS_PER_SECOND
     if not (wire.RETAIN_MS_MIN <= retain_ms <= wire.RETAIN_MS_MAX):

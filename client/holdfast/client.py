@@ -28,17 +28,17 @@ from holdfast.decorator import (
     P,
     R,
     function_name,
-    resolve_wait,
+    on_held_timeout,
     warn_if_in_doubt,
     wrap_coroutine_in_lock,
 )
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
-from holdfast.exits import is_failure
+from holdfast.exits import is_work_failure
 from holdfast.keys import to_key_tuple
 from holdfast.late_writes import LateWriteReporter
 from holdfast.lock import Lock
-from holdfast.once import OnceFunction, OnceKeywords, check_usage
+from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -52,7 +52,7 @@ from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
-from holdfast.sessions.holds import HoldRegistry, report_nothing_released
+from holdfast.sessions.holds import HoldRegistry, log_nothing_released
 from holdfast.sessions.pool import SessionPool
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 from holdfast.stores.address import create_store_transport
@@ -153,7 +153,7 @@ class AsyncClient(ClusterCalls):
         self._is_closed = False
         self._make_grant = make_grant
         self._taskless_holder = ThreadHolderIdentity()  # for calls from outside of any task
-        self._init_process_state(self._ports.transport or _transport(settings, self._ports))
+        self._init_process_state(self._ports.transport or _create_transport(settings, self._ports))
         forks.register_for_fork_reset(self)
 
     def _init_process_state(self, transport: Transport) -> None:
@@ -165,7 +165,7 @@ class AsyncClient(ClusterCalls):
             transport.track_leader(endpoints)
         self._holds = HoldRegistry()
         self._sessions = SessionPool(self._requester, self._holds, settings, ports)
-        make_transport = None if ports.transport else partial(_transport, settings, ports)
+        make_transport = None if ports.transport else partial(_create_transport, settings, ports)
         self._loop = EventLoopBinding(self._requester, self._sessions, self._holds, make_transport)
         self._acquirer = Acquirer(
             settings, self._requester, self._sessions, self._holds, self._make_grant
@@ -175,7 +175,7 @@ class AsyncClient(ClusterCalls):
         self._task = self._loop.bind_and_get_task
         self._late_writes = LateWriteReporter(self._requester, self._sessions)
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
-        self._finalizer = weakref.finalize(self, self._sessions.abandon)
+        self._finalizer = weakref.finalize(self, self._sessions.schedule_close_after_gc)
         self._finalizer.atexit = False
 
     @property
@@ -183,7 +183,7 @@ class AsyncClient(ClusterCalls):
         """The transport for the current event loop."""
         return self._requester.transport
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the client in a forked child, leaving the parent's objects untouched."""
         if self._is_closed:
             return
@@ -191,7 +191,7 @@ class AsyncClient(ClusterCalls):
         forks.prevent_garbage_collection(self._sessions, self._loop)
         # Opened at the first use: stores have fork handlers too, which may run after this one.
         settings, ports = self._settings, self._ports
-        transport = ports.transport or LazyTransport(partial(_transport, settings, ports))
+        transport = ports.transport or LazyTransport(partial(_create_transport, settings, ports))
         self._init_process_state(transport)
 
     # -- locks
@@ -236,7 +236,7 @@ class AsyncClient(ClusterCalls):
         options = lock_options(keywords) if keywords else DEFAULTS
         return Lock(self, (keys,) if type(keys) is str else to_key_tuple(keys), options)
 
-    def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> Lock[Any]:
+    def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> Lock[Any]:
         return Lock(self, to_key_tuple(keys), lock_options(keywords))
 
     def shared(
@@ -256,7 +256,7 @@ class AsyncClient(ClusterCalls):
         Raises:
             ValueError: An argument is invalid.
         """
-        return self._lock(keys, {**keywords, "mode": "shared", "limit": None})
+        return self._create_lock(keys, {**keywords, "mode": "shared", "limit": None})
 
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
@@ -277,7 +277,7 @@ class AsyncClient(ClusterCalls):
         Raises:
             ValueError: An argument is invalid.
         """
-        return self._lock(key, {**keywords, "mode": "shared", "limit": limit})
+        return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
 
     def election(self, name: str) -> Election:
         """Create a handle for a leader election.
@@ -333,14 +333,14 @@ class AsyncClient(ClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function is unsuitable, or an option is unknown.
         """
-        keywords["wait"] = resolve_wait(on_held, keywords.get("wait", 0.0))
-        self._lock("-", keywords)  # raises for an unusable option at decoration
+        keywords["wait"] = on_held_timeout(on_held, keywords.get("wait", 0.0))
+        self._create_lock("-", keywords)  # raises for an unusable option at decoration
 
         def decorate(
             function: Callable[P, Awaitable[R]],
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
             return wrap_coroutine_in_lock(
-                function, templates, lambda keys: self._lock(keys, keywords), on_held
+                function, templates, lambda keys: self._create_lock(keys, keywords), on_held
             )
 
         return decorate
@@ -373,7 +373,7 @@ class AsyncClient(ClusterCalls):
             TypeError: The function or an option has the wrong type.
             ValueError: A template or an option is invalid.
         """
-        check_usage(self._settings, key)
+        check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
             if not inspect.iscoroutinefunction(function):
@@ -410,7 +410,7 @@ class AsyncClient(ClusterCalls):
             Unreachable: No node responded in time.
         """
         record = record_acquire(self._holds.client, key)
-        return self._acquire_manual(key, wait, max_hold, self._caller(), record)
+        return self._acquire_without_block(key, wait, max_hold, self._task_holder(), record)
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. It never raises.
@@ -426,7 +426,7 @@ class AsyncClient(ClusterCalls):
             True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
             release is still being retried in the background.
         """
-        found = self._holds.find_grant_to_release(key, self._caller())
+        found = self._holds.find_grant_to_release(key, self._task_holder())
         if failed and not isinstance(found, str):
             found.mark_failed()
         if isinstance(found, str) or not self._loop.is_on_own_loop():
@@ -444,7 +444,7 @@ class AsyncClient(ClusterCalls):
         Returns:
             The grant, or None if the caller does not hold the lock.
         """
-        return cast("AsyncGrant | None", self._holds.find_manual_grant(key, self._caller()))
+        return cast("AsyncGrant | None", self._holds.find_manual_grant(key, self._task_holder()))
 
     def report_late_write(self, stale: Stale) -> None:
         """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it.
@@ -480,7 +480,7 @@ class AsyncClient(ClusterCalls):
         return self
 
     async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        self._sessions.has_failed = is_failure(exc)
+        self._sessions.has_failed = is_work_failure(exc)
         await self.aclose()
 
     async def aclose(self) -> None:
@@ -501,13 +501,13 @@ class AsyncClient(ClusterCalls):
         session: Session = grant._session
         return session.release(grant, self._holds)
 
-    def _release_unused(self, grant: Grant) -> Coroutine[Any, Any, bool]:
+    def _release_undelivered_grant(self, grant: Grant) -> Coroutine[Any, Any, bool]:
         """Release a grant that never reached its caller."""
         if grant._entries == 1:
             grant._outcome = "unused"
         return self._release(grant)
 
-    async def _acquire_manual(
+    async def _acquire_without_block(
         self,
         key: str,
         wait: float | None,
@@ -524,25 +524,25 @@ class AsyncClient(ClusterCalls):
         except NotAcquired as error:
             warn_if_in_doubt(error)
             return False
-        self._holds.mark_manual(grant)
+        self._holds.mark_manually_acquired(grant)
         record.token = grant.token
         return True
 
     async def _undo_manual_acquire(self, key: str, holder: object) -> bool:
         grant = self._holds.find_manual_grant(key, holder)
-        return grant is not None and await self._release_unused(grant)
+        return grant is not None and await self._release_undelivered_grant(grant)
 
     async def _release_grant_or_log_reason(self, key: str | Grant, found: Grant | str) -> bool:
         if isinstance(found, str):
-            report_nothing_released(key, found)
+            log_nothing_released(key, found)
             return False
         self._loop.bind_running_loop()
         return await self._release(found)
 
-    def _caller(self) -> object:
+    def _task_holder(self) -> object:
         """Return the current task as the lock holder, or one shared holder for calls made outside any task."""
         try:
-            return self._loop.task() or self._taskless_holder
+            return self._loop.current_task() or self._taskless_holder
         except RuntimeError:  # no event loop runs here
             return self._taskless_holder
 
@@ -553,7 +553,7 @@ class AsyncClient(ClusterCalls):
         return f"<AsyncClient endpoints={count} {state} held={len(self._holds)}>"
 
 
-def _transport(settings: Settings, ports: Ports) -> Transport:
+def _create_transport(settings: Settings, ports: Ports) -> Transport:
     if settings.store is not None:
         return create_store_transport(settings.store, ports.clock, ports.draw)
     plain = HttpTransport(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from holdfast import wire
-from holdfast.async_grant import check_retain, check_text
+from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
@@ -24,7 +24,7 @@ from holdfast.protocol.requests import NodeReportBody, Request, StatusBody
 from holdfast.results.closed import Forced, parse_closed_page
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
-from holdfast.results.records import parse_history_page, wall_ms
+from holdfast.results.records import parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.watch import EventSource, Watch
 
@@ -67,7 +67,7 @@ class ClusterCalls:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        return parse_cluster_info(await self._read(StatusBody()))
+        return parse_cluster_info(await self._send_read_request(StatusBody()))
 
     async def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
         """Fetch the cluster status from every configured endpoint.
@@ -102,7 +102,7 @@ class ClusterCalls:
 
         async def query(endpoint: str) -> T | HoldfastError:
             try:
-                response = await transport.attempt(endpoint, request, seconds=seconds)
+                response = await transport.send_once(endpoint, request, seconds=seconds)
                 return parse(response) if response.code is None else error_from_response(response)
             except (NotSent, NoResponse) as error:
                 if isinstance(error, NotSent) and not error.may_be_starting:
@@ -126,7 +126,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(key)
-        return parse_lock_info(await self._read(bodies.ReadLocksBody(key)))
+        return parse_lock_info(await self._send_read_request(bodies.ReadLocksBody(key)))
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -146,7 +146,9 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_key(prefix)
-        return parse_lock_page(await self._read(bodies.ReadLocksBody(None, prefix, limit, after)))
+        return parse_lock_page(
+            await self._send_read_request(bodies.ReadLocksBody(None, prefix, limit, after))
+        )
 
     async def explain(self, key: str) -> Explanation:
         """Explain what blocks a key.
@@ -163,7 +165,7 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
-        return parse_explanation(await self._read(bodies.ExplainBody(key)))
+        return parse_explanation(await self._send_read_request(bodies.ExplainBody(key)))
 
     async def closures(
         self,
@@ -191,7 +193,7 @@ class ClusterCalls:
         """
         check_key(prefix)
         return parse_closed_page(
-            await self._read(bodies.ListClosedKeysBody(prefix, by, limit, after))
+            await self._send_read_request(bodies.ListClosedKeysBody(prefix, by, limit, after))
         )
 
     # -- history and events
@@ -248,8 +250,8 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
-        request = bodies.HistoryBody(key, wall_ms(since), wall_ms(until), after, limit)
-        return parse_history_page(await self._read(request))
+        request = bodies.HistoryBody(key, to_unix_ms(since), to_unix_ms(until), after, limit)
+        return parse_history_page(await self._send_read_request(request))
 
     async def history(
         self,
@@ -327,7 +329,7 @@ class ClusterCalls:
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force_tokens([token], request, Forced((), 0))
+            return await self._force_release_tokens([token], request, Forced((), 0))
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused(
@@ -335,18 +337,20 @@ class ClusterCalls:
             )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force_tokens(tokens[:1], request, Forced((), 0))
+            return await self._force_release_tokens(tokens[:1], request, Forced((), 0))
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
         while tokens:
-            ended = await self._force_tokens(tokens, request, ended)
+            ended = await self._force_release_tokens(tokens, request, ended)
             newest = newest or ended.floor
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
 
-    async def _force_tokens(self, tokens: list[int], request: Request, before: Forced) -> Forced:
+    async def _force_release_tokens(
+        self, tokens: list[int], request: Request, before: Forced
+    ) -> Forced:
         """Force-release each token with its own request, and merge the results into `before`."""
         ended, floor = list(before.tokens), before.floor
         not_held: Refused | None = None
@@ -399,14 +403,14 @@ class ClusterCalls:
         """
         check_key(key)
         if result is not None:
-            check_text("a result", result)
-        retain_ms = None if retain is None else check_retain(retain)
+            require_string("a result", result)
+        retain_ms = None if retain is None else retention_to_ms(retain)
         request = bodies.ResolveClosedKeyBody(key, token, reason, operator, result, retain_ms)
         return bool((await self._request_or_raise(request))["resolved"])
 
     # -- requests
 
-    async def _read(self, request: Request) -> Any:
+    async def _send_read_request(self, request: Request) -> Any:
         try:
             return await self._request_or_raise(request)
         except UnknownOutcome as error:  # a read has no effect, so its outcome cannot be unknown
@@ -415,7 +419,7 @@ class ClusterCalls:
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
         give_up_at = self._requester.clock.now() + self._settings.timeout
-        response = (await self._requester.request(request, give_up_at=give_up_at)).response
+        response = (await self._requester.send_and_retry(request, give_up_at=give_up_at)).response
         if response.code is not None:
             raise error_from_response(response)
         return response.body

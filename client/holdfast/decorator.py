@@ -76,7 +76,7 @@ def warn_if_in_doubt(error: NotAcquired) -> None:
         log.warning("%s: the key stays blocked until it is resolved", error)
 
 
-def resolve_wait(on_held: OnHeld, wait: float | None) -> float | None:
+def on_held_timeout(on_held: OnHeld, wait: float | None) -> float | None:
     """Return the wait time in seconds that the `on_held` option implies, or None for no limit."""
     if on_held not in ("raise", "skip", "wait"):
         raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
@@ -180,9 +180,9 @@ class KeyTemplates:
 
     def __call__(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> list[str]:
         """Return the lock keys for one call, or raise `ValueError` if an argument cannot be part of a key."""
-        return self.render(self.bind(args, kwargs))
+        return self.render_keys(self.bind_arguments(args, kwargs))
 
-    def bind(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def bind_arguments(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return all arguments of a call by name, including defaults."""
         names = self._simple_names
         if names is not None and len(args) + len(kwargs) == len(names):
@@ -193,7 +193,7 @@ class KeyTemplates:
         bound.apply_defaults()
         return bound.arguments
 
-    def render(self, arguments: dict[str, Any]) -> list[str]:
+    def render_keys(self, arguments: dict[str, Any]) -> list[str]:
         """Return one key for each template."""
         keys = []
         for template in self._templates:

@@ -24,7 +24,7 @@ terminated: Final = threading.Event()
 """An event that is set once `release_on_sigterm` has turned a SIGTERM into an exit."""
 
 
-def is_failure(error: BaseException | None) -> bool:
+def is_work_failure(error: BaseException | None) -> bool:
     """Return whether leaving a block with `error` means that its work failed.
 
     `sys.exit(0)` reports success, unless a signal handler called it. A handler is recognised by its frame argument.

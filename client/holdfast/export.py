@@ -43,12 +43,12 @@ async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
         try:
             return await source.transport.open_export(endpoint, after, seconds=ATTEMPT_SECONDS)
         except (NotSent, NoResponse) as error:
-            failure: HoldfastError = source.failed(error)
+            failure: HoldfastError = source.record_failure(error)
         except Refused as error:
             if error.status < 429:  # every node would refuse
                 raise
             failure = error
-        source.endpoints.failed(endpoint)
+        source.endpoints.fail_over_from(endpoint)
         attempts += 1
-        if not await source.pause(FailureKind.UNKNOWN, attempts, give_up_at):
+        if not await source.back_off(FailureKind.UNKNOWN, attempts, give_up_at):
             raise failure

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from holdfast.errors import LockLost, LossCode, NotEnoughTime
-from holdfast.exits import is_failure
+from holdfast.exits import is_work_failure
 from holdfast.keys import describe_keys
 from holdfast.results.granted import Granted
 from holdfast.runtime.forks import fork_counter
@@ -119,9 +119,9 @@ class Grant:
     ) -> None:
         known = previous_by_key, previous_horizon, checkpoint_by_key, limit
         granted = Granted(0.0, 0.0, token, fences, keys, mode, *known)
-        self._begin(granted, lease, bound, clock, holder, hooks)
+        self._init_from_response(granted, lease, bound, clock, holder, hooks)
 
-    def _begin(
+    def _init_from_response(
         self,
         granted: Granted,
         lease: Lease,
@@ -299,18 +299,18 @@ class Grant:
     @property
     def is_lost(self) -> bool:
         """Whether the hold has ended, or may have ended, without a release."""
-        return self._loss() is not None
+        return self._loss_code_and_reason() is not None
 
     @property
     def lost_reason(self) -> str | None:
         """A description of why the lock was lost, or None if it is held or was released."""
-        loss = self._loss()
+        loss = self._loss_code_and_reason()
         return None if loss is None else loss[1]
 
     @property
     def lost_code(self) -> LossCode | None:
         """The machine-readable cause of the lock's loss, or None if it is held or was released."""
-        loss = self._loss()
+        loss = self._loss_code_and_reason()
         return None if loss is None else loss[0]
 
     def __reduce__(self) -> NoReturn:
@@ -323,10 +323,10 @@ class Grant:
 
     def _record_block_error(self, error: BaseException) -> None:
         """Record the exception that exits a block. Only the outermost re-entered block counts, since it may handle the error."""
-        if self._entries == 1 and self._outcome != "no_effect" and is_failure(error):
+        if self._entries == 1 and self._outcome != "no_effect" and is_work_failure(error):
             self.mark_failed()
 
-    def _loss(self) -> tuple[LossCode, str] | None:
+    def _loss_code_and_reason(self) -> tuple[LossCode, str] | None:
         if self._state != "held":
             return self._lost
         if fork_counter.forks != self._forks:
@@ -337,7 +337,7 @@ class Grant:
         return None if self._bound is None else exceeded_time_limit(self._bound, now)
 
     def _build_error_if_lost(self) -> LockLost | None:
-        loss = self._loss()
+        loss = self._loss_code_and_reason()
         if loss is None:
             return None
         code, reason = loss
@@ -407,7 +407,7 @@ class Guard:
             f"the lock is only guaranteed for {left:.2f} s more, and the call may take "
             f"{self._seconds:g} s: it was not started"
         )
-        if (loss := grant._loss()) is not None:
+        if (loss := grant._loss_code_and_reason()) is not None:
             message = f"the lock was lost ({loss[1]}): the call was not started"
         elif grant._state == "released":
             message = "the lock was released: the call was not started"

@@ -75,7 +75,7 @@ class LateWriteReporter:
 
     async def _send_report_to_node(self, endpoint: str, request: Request) -> None:
         try:
-            response = await self._requester.transport.attempt(
+            response = await self._requester.transport.send_once(
                 endpoint, request, seconds=REPORT_TIMEOUT_SECONDS
             )
         except (NotSent, NoResponse, HoldfastError) as error:

@@ -107,7 +107,7 @@ class Lock(Generic[G]):
             grant._cancel_bodies.remove(self._cancel_task_on_lock_loss)
         else:
             grant._cancel_bodies.clear()  # a grant that is kept keeps no client
-        lost = None if grant._loss() is None else grant._build_error_if_lost()
+        lost = None if grant._loss_code_and_reason() is None else grant._build_error_if_lost()
         is_ours_alone = False
         if self._has_cancelled:
             self._has_cancelled = False

@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast import tracing
-from holdfast.async_grant import check_retain, store_result
+from holdfast.async_grant import retention_to_ms, send_completion
 from holdfast.decorator import (
     GrantScope,
     KeyTemplates,
@@ -87,12 +87,12 @@ class OnceKeywords(TypedDict, total=False):
 class BlockingLocks(Protocol):
     """The part of the blocking client that `once` uses."""
 
-    def _lock_with(
+    def _lock_from_options(
         self, keys: tuple[str, ...], options: LockOptions
     ) -> AbstractContextManager[BlockingGrant]: ...
 
 
-def check_usage(settings: Settings, key: object) -> None:
+def check_store_and_key(settings: Settings, key: object) -> None:
     """Raise `Unsuitable` if the client's store cannot keep attempts, and `TypeError` if `key` is not one template."""
     if not isinstance(key, str):
         raise TypeError(
@@ -125,7 +125,7 @@ class OnceFunction:
         # Rendered as by `locked`, so that both decorators exclude each other.
         self._lock_keys = KeyTemplates(function, further) if further else None
         self._digest = ArgumentHasher(function, options.pop("payload", None))
-        self._retain_ms = check_retain(options.pop("retain", RETAIN_SECONDS))
+        self._retain_ms = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
         self._no_effect_errors = _parse_no_effect_exceptions(options.pop("no_effect", ()))
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         self._lock_keywords = options
@@ -140,15 +140,15 @@ class OnceFunction:
 
     def call(self, client: BlockingLocks, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Make one call of a blocking function."""
-        keys, digest, codec = self._prepare(args, kwargs)
+        keys, digest, codec = self._prepare_call(args, kwargs)
         options = self._blocking_options_factory(digest)
         grant = None
         try:
-            with _trace_call(keys) as span, client._lock_with(keys, options) as grant:
+            with _trace_call(keys) as span, client._lock_from_options(keys, options) as grant:
                 with GrantScope(grant):
                     result = NOT_DONE
                     if grant._recovering is not None:
-                        result = self._check_recovered(grant, self._call_recover(args, kwargs))
+                        result = self._check_recover_result(grant, self._call_recover(args, kwargs))
                     _set_span_outcome(span, result)
                     if result is NOT_DONE:
                         try:
@@ -157,8 +157,8 @@ class OnceFunction:
                             grant._outcome = "no_effect"
                             raise
                 grant._raise_if_lost()  # a forked child has no event loop that could raise it
-                text = self._encode(codec, grant, result)
-                grant._runner.run(store_result(grant, text, self._retain_ms))
+                text = self._encode_result(codec, grant, result)
+                grant._runner.run_coroutine(send_completion(grant, text, self._retain_ms))
                 return result
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body
@@ -169,7 +169,7 @@ class OnceFunction:
         self, client: Acquirer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Make one call of a coroutine function."""
-        keys, digest, codec = self._prepare(args, kwargs)
+        keys, digest, codec = self._prepare_call(args, kwargs)
         lock: Lock[Grant] = Lock(client, keys, self._async_options(digest))
         grant = None
         try:
@@ -180,7 +180,7 @@ class OnceFunction:
                         if grant._recovering is not None:
                             found = self._call_recover(args, kwargs)
                             found = await found if inspect.isawaitable(found) else found
-                            result = self._check_recovered(grant, found)
+                            result = self._check_recover_result(grant, found)
                         _set_span_outcome(span, result)
                         if result is NOT_DONE:
                             try:
@@ -188,21 +188,23 @@ class OnceFunction:
                             except self._no_effect_errors:
                                 grant._outcome = "no_effect"
                                 raise
-                    await store_result(grant, self._encode(codec, grant, result), self._retain_ms)
+                    await send_completion(
+                        grant, self._encode_result(codec, grant, result), self._retain_ms
+                    )
                     return result
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body
                 raise
             return self._stored_result_or_raise(codec, keys[0], refusal)
 
-    def _prepare(
+    def _prepare_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[str, ...], str, ResultCodec]:
         """Do everything that can fail because of the arguments or annotations, before the attempt begins."""
-        arguments = self._keys.bind(args, kwargs)
-        keys = tuple(self._keys.render(arguments))
+        arguments = self._keys.bind_arguments(args, kwargs)
+        keys = tuple(self._keys.render_keys(arguments))
         if self._lock_keys is not None:
-            keys = tuple(dict.fromkeys((*keys, *self._lock_keys.render(arguments))))
+            keys = tuple(dict.fromkeys((*keys, *self._lock_keys.render_keys(arguments))))
         return keys, self._digest(arguments), self._codec
 
     @functools.cached_property
@@ -242,7 +244,7 @@ class OnceFunction:
         args, kwargs = _build_recover_call_arguments(self._recover, bound)
         return self._recover(*args, **kwargs)
 
-    def _check_recovered(self, grant: Grant, found: Any) -> Any:
+    def _check_recover_result(self, grant: Grant, found: Any) -> Any:
         # A slow `recover` may have outlived the lease, and another worker may have run the body since.
         grant._raise_if_lost()
         if not found and self._codec.encode_json_if_lossless(found) is None:
@@ -252,7 +254,7 @@ class OnceFunction:
             )
         return found
 
-    def _encode(self, codec: ResultCodec, grant: Grant, result: object) -> str:
+    def _encode_result(self, codec: ResultCodec, grant: Grant, result: object) -> str:
         try:
             return codec.encode(result)
         except CONVERSION_ERRORS as error:
@@ -286,7 +288,7 @@ _UNTRACED: Final = nullcontext()
 
 def _trace_call(keys: tuple[str, ...]) -> AbstractContextManager[Any]:
     recorder = tracing.recorder
-    return _UNTRACED if recorder is None else recorder.record("holdfast.once", keys)
+    return _UNTRACED if recorder is None else recorder.record_span("holdfast.once", keys)
 
 
 def _set_span_outcome(span: Any, recovered: object) -> None:

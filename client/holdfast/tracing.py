@@ -65,7 +65,7 @@ class SpanRecorder:
         self._record_keys = record_keys
 
     @contextlib.contextmanager
-    def record(self, name: str, keys: tuple[str, ...] = ()) -> Iterator[Span]:
+    def record_span(self, name: str, keys: tuple[str, ...] = ()) -> Iterator[Span]:
         """Run a block in a new current span, and mark the span if the block raises."""
         span = self._start_span(name, keys)
         with self._api.use_span(span, True, record_exception=False, set_status_on_exception=False):
@@ -81,12 +81,12 @@ class SpanRecorder:
 
     async def trace_wait(self, request: Awaitable[T], keys: tuple[str, ...]) -> T:
         """Await a request that may queue for its keys, in a wait span."""
-        with self.record("holdfast.wait", keys):
+        with self.record_span("holdfast.wait", keys):
             return await request
 
     async def trace_acquire(self, acquire: Awaitable[Grant], keys: tuple[str, ...]) -> Grant:
         """Acquire a lock in an acquire span, and start the span of its hold."""
-        with self.record("holdfast.acquire", keys) as span:
+        with self.record_span("holdfast.acquire", keys) as span:
             grant = await acquire
             attributes: dict[str, Any] = {
                 "holdfast.token": grant.token,

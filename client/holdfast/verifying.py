@@ -105,7 +105,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
     began_after = ""
     blocks = 0
     while True:
-        block = reader.next()
+        block = reader.read_json_line()
         kind = block.get("line")
         if kind not in ("block", "open"):
             raise reader.tampered_error("a block was expected")
@@ -154,7 +154,7 @@ class _ExportReader:
         self._number = 0
         self.block: int | None = None
 
-    def next(self) -> dict[str, Any]:
+    def read_json_line(self) -> dict[str, Any]:
         line = self._next_nonblank_line()
         if line is None:
             raise self.tampered_error(
@@ -171,7 +171,7 @@ class _ExportReader:
         return found
 
     def expect_line(self, kind: str) -> dict[str, Any]:
-        found = self.next()
+        found = self.read_json_line()
         if found.get("line") != kind:
             raise self.tampered_error(f"a line {kind!r} was expected")
         return found
@@ -215,7 +215,7 @@ def _strip_bom(line: str | bytes) -> str | bytes:
 
 def _read_hashed_fields(reader: _ExportReader, revision: int) -> list[Any]:
     """Read the next record, check its revision, and return the values that are hashed."""
-    record = reader.next()
+    record = reader.read_json_line()
     if record.get("revision") != revision:
         raise reader.tampered_error(f"record {revision} was expected")
     if unknown := record.keys() - {"revision", *HASHED_FIELDS}:

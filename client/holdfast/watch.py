@@ -66,7 +66,7 @@ class EventSource:
         self._draw = draw
         self._policy = retry.RetryPolicy()
 
-    def failed(self, error: NotSent | NoResponse) -> errors.Unreachable:
+    def record_failure(self, error: NotSent | NoResponse) -> errors.Unreachable:
         """Record a failed attempt and return the error to raise if no retry follows."""
         if isinstance(error, NoResponse):
             self._lasting_failures = 0
@@ -74,7 +74,7 @@ class EventSource:
         self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
         return unreachable_error(error)
 
-    async def pause(self, failure: FailureKind, attempts: int, give_up_at: float) -> bool:
+    async def back_off(self, failure: FailureKind, attempts: int, give_up_at: float) -> bool:
         """Back off before the next attempt; return False if it is time to give up."""
         if self._lasting_failures >= len(self.endpoints) and not self.has_responded:
             return False
@@ -183,9 +183,9 @@ class Watch:
             problem = await self._try_open_feed(endpoint)
             if problem is None:
                 return
-            source.endpoints.failed(endpoint)
+            source.endpoints.fail_over_from(endpoint)
             self._failures += 1
-            if not await source.pause(FailureKind.UNKNOWN, self._failures, give_up_at):
+            if not await source.back_off(FailureKind.UNKNOWN, self._failures, give_up_at):
                 raise problem
 
     async def _try_open_feed(self, endpoint: str) -> errors.HoldfastError | None:
@@ -195,7 +195,7 @@ class Watch:
                 endpoint, self._prefix, self._received, seconds=ATTEMPT_SECONDS
             )
         except (NotSent, NoResponse) as failed:
-            return self._source.failed(failed)
+            return self._source.record_failure(failed)
         except errors.NoLongerKept as error:
             self._handle_lost_events(error.detail, error.first_revision)
         except errors.Refused as error:
@@ -221,7 +221,7 @@ class Watch:
     def _fail_over(self) -> None:
         """Close the broken feed and switch to the next endpoint."""
         self._close_feed()
-        self._source.endpoints.failed(self._source.endpoints.current)
+        self._source.endpoints.fail_over_from(self._source.endpoints.current)
         self._failures += 1
 
     def _handle_lost_events(self, detail: str, first_revision: int) -> None:

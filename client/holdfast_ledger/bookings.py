@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Connection
 
 
-def book(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
+def post_booking(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
     """Insert `row` with its two entries and return it. With `exist_ok`, return an equal earlier booking instead."""
     if row.action == REFUND:
         lock_refunds(connection, row.payment)
-        if find(connection, row.payment, REFUND, row.refund_id) is None:
+        if find_booking(connection, row.payment, REFUND, row.refund_id) is None:
             _check_refund(connection, row)
     if _insert_booking(connection, row):
         _insert_debit_and_credit(connection, row)
         return row
-    earlier = find(connection, row.payment, row.action, row.refund_id)
+    earlier = find_booking(connection, row.payment, row.action, row.refund_id)
     assert earlier is not None, "a payment conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
     fields = ("customer", "amount", "currency")
     differences = tuple(name for name in fields if getattr(earlier, name) != getattr(row, name))
@@ -44,17 +44,17 @@ def book(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
     return earlier
 
 
-def find(
+def find_booking(
     connection: Connection, payment: str, action: str, refund_id: str | None = None
 ) -> Payment | None:
     """Return one booking, or None."""
-    found = find_all(
+    found = find_bookings(
         connection, payment, action, payments.c.refund_id == (refund_id or NO_REFUND_ID)
     )
     return found[0] if found else None
 
 
-def find_all(
+def find_bookings(
     connection: Connection, payment: str, action: str, *conditions: ColumnElement[bool]
 ) -> tuple[Payment, ...]:
     """Return the bookings of `payment` with `action`, ordered by fence."""
@@ -69,13 +69,13 @@ def find_all(
     )
 
 
-def refundable(connection: Connection, payment: str) -> int:
+def refundable_amount(connection: Connection, payment: str) -> int:
     """Return the captured amount of `payment` less its refunds."""
     return _require_capture(connection, payment).amount - _sum_refunds(connection, payment)
 
 
 def _require_capture(connection: Connection, payment: str) -> Payment:
-    captured = find(connection, payment, CAPTURE)
+    captured = find_booking(connection, payment, CAPTURE)
     if captured is None:
         raise NotCaptured("the payment to refund has not been captured; capture it first")
     return captured

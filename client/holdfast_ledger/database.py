@@ -86,14 +86,14 @@ class Database:
         """Close every connection."""
         self.engine.dispose()
 
-    def write(self, work: Callable[[Connection], Result]) -> Result:
+    def write_txn(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in one transaction and commit it. `work` may run several times, of which one takes effect.
 
         Raises what `work` raises, with no effect; the driver's error (as SQLAlchemy wraps it), with no effect; `CommitUnknown`.
         """
         return self._run_with_retries({}, work)
 
-    def read(self, work: Callable[[Connection], Result]) -> Result:
+    def read_txn(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in a read transaction whose statements all see the same snapshot."""
         options: dict[str, Any] = {engines.READ_ONLY_OPTION: True}
         if self.dialect == "postgresql":

@@ -24,7 +24,7 @@ from holdfast_ledger.arguments import (
     validate_refund_id,
 )
 from holdfast_ledger.audit import check_books
-from holdfast_ledger.bookings import book, find, find_all, refundable
+from holdfast_ledger.bookings import find_booking, find_bookings, post_booking, refundable_amount
 from holdfast_ledger.currencies import ISO_4217
 from holdfast_ledger.database import LOCK_WAIT_MS, Database
 from holdfast_ledger.migration import prepare_tables
@@ -68,7 +68,7 @@ class Ledger:
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
         self._guard = SqlGuard(fences, on_refused=on_refused)
         try:
-            self._database.write(prepare_tables)
+            self._database.write_txn(prepare_tables)
         except BaseException:
             self.close()
             raise
@@ -97,7 +97,7 @@ class Ledger:
             CommitUnknown: The response to the commit was lost. Repeat the call.
         """
         keys, floor = resolve_keys_and_fence(key, fence)
-        self._database.write(lambda connection: self._guard.raise_floor(connection, keys, floor))
+        self._database.write_txn(lambda db: self._guard.raise_floor(db, keys, floor))
 
     def capture(
         self,
@@ -193,7 +193,7 @@ class Ledger:
     def _book(self, keys: Sequence[str], row: Payment, *, exist_ok: bool) -> Payment:
         def work(connection: Connection) -> Payment:
             self._guard.raise_floor(connection, keys, row.fence)
-            return book(connection, row, exist_ok=exist_ok)
+            return post_booking(connection, row, exist_ok=exist_ok)
 
         # Logged, because a filter can turn `warnings.warn` into an exception, and the provider has already charged.
         if row.currency not in ISO_4217 and row.currency not in self._warned_currencies:
@@ -202,7 +202,7 @@ class Ledger:
                 "currency %r is not a current ISO 4217 code; the ledger accepts it, but check its spelling",
                 row.currency,
             )
-        return self._database.write(work)
+        return self._database.write_txn(work)
 
     # -- reading ---------------------------------------------------------------------------------------------------------
 
@@ -225,8 +225,8 @@ class Ledger:
         refund = validate_refund_id(refund_id)
         if refund is not None and action != REFUND:
             raise ValueError(f"refund_id: needs action={REFUND!r}, not {action!r}")
-        return self._database.read(
-            lambda connection: find(connection, id_text(payment), action, refund)
+        return self._database.read_txn(
+            lambda connection: find_booking(connection, id_text(payment), action, refund)
         )
 
     def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
@@ -238,8 +238,8 @@ class Ledger:
         Returns:
             The refunds, ordered by fence. An unknown payment has none.
         """
-        return self._database.read(
-            lambda connection: find_all(connection, id_text(payment), REFUND)
+        return self._database.read_txn(
+            lambda connection: find_bookings(connection, id_text(payment), REFUND)
         )
 
     def refundable(self, payment: str | UUID) -> int:
@@ -254,7 +254,7 @@ class Ledger:
         Raises:
             NotCaptured: The payment has no capture.
         """
-        return self._database.read(lambda connection: refundable(connection, id_text(payment)))
+        return self._database.read_txn(lambda db: refundable_amount(db, id_text(payment)))
 
     def orders(self) -> frozenset[tuple[str, str]]:
         """List all bookings; this reads the whole table, so it suits only small ledgers.
@@ -263,7 +263,7 @@ class Ledger:
             The distinct `(payment, action)` pairs.
         """
         statement = select(payments.c.payment, payments.c.action)
-        rows = self._database.read(lambda connection: connection.execute(statement).all())
+        rows = self._database.read_txn(lambda db: db.execute(statement).all())
         return frozenset((payment, action) for payment, action in rows)
 
     def floor(self, key: str) -> int | None:
@@ -275,7 +275,7 @@ class Ledger:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._database.read(lambda connection: self._guard.highest(connection, key))
+        return self._database.read_txn(lambda db: self._guard.highest(db, key))
 
     def balances(self) -> dict[tuple[str, str], int]:
         """Compute the balance of every account.
@@ -288,7 +288,7 @@ class Ledger:
             .group_by(entries.c.account, entries.c.currency)
             .order_by(entries.c.account, entries.c.currency)
         )
-        rows = self._database.read(lambda connection: connection.execute(statement).all())
+        rows = self._database.read_txn(lambda db: db.execute(statement).all())
         return {(account, currency): int(total) for account, currency, total in rows}
 
     def check_balanced(self) -> Books:
@@ -303,4 +303,4 @@ class Ledger:
         Raises:
             Unbalanced: A check failed. The message names the first affected payments.
         """
-        return self._database.read(check_books)
+        return self._database.read_txn(check_books)

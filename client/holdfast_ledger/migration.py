@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import func, inspect, select
 
-from holdfast_ledger.refund_cap import create_trigger
+from holdfast_ledger.refund_cap import create_refund_cap_trigger
 from holdfast_ledger.schema import NAME_BYTES_MAX, metadata
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def prepare_tables(connection: Connection) -> None:
     _reject_table_name_conflicts(columns)
     metadata.create_all(connection)
     if "payments" not in columns:
-        create_trigger(connection)
+        create_refund_cap_trigger(connection)
     elif (
         "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]
     ):
@@ -68,7 +68,7 @@ def _add_refund_id_columns(connection: Connection) -> None:
         _replace_postgresql_keys(connection)
     else:
         _rebuild_sqlite_tables(connection)
-    create_trigger(connection)
+    create_refund_cap_trigger(connection)
 
 
 def _reject_incoming_foreign_keys(connection: Connection, tables: tuple[str, ...]) -> None:

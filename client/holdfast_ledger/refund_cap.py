@@ -55,7 +55,7 @@ def lock_refunds(connection: Connection, payment: str) -> None:
         connection.execute(select(func.pg_advisory_xact_lock(_LOCK_CLASS, func.hashtext(payment))))
 
 
-def create_trigger(connection: Connection) -> None:
+def create_refund_cap_trigger(connection: Connection) -> None:
     """Create the trigger that caps refunds without an id."""
     for statement in _DDL[connection.dialect.name]:
         connection.exec_driver_sql(statement)

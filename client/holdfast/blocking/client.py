@@ -20,11 +20,11 @@ from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.decorator import OnHeld, P, R, function_name, resolve_wait, wrap_function_in_lock
+from holdfast.decorator import OnHeld, P, R, function_name, on_held_timeout, wrap_function_in_lock
 from holdfast.errors import ClientClosed, HoldfastError
-from holdfast.exits import is_failure
+from holdfast.exits import is_work_failure
 from holdfast.keys import to_key_tuple
-from holdfast.once import OnceFunction, OnceKeywords, check_usage
+from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
 from holdfast.options import (
     HoldKeywords,
     LockKeywords,
@@ -162,12 +162,12 @@ class Client(BlockingClusterCalls):
         Raises:
             ValueError: A key or an option is invalid.
         """
-        return self._lock(keys, keywords)
+        return self._create_lock(keys, keywords)
 
-    def _lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
+    def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
         return BlockingLock(self, to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
 
-    def _lock_with(
+    def _lock_from_options(
         self, keys: tuple[str, ...], options: LockOptions
     ) -> BlockingLock[BlockingGrant]:
         return BlockingLock(self, keys, options)
@@ -184,7 +184,7 @@ class Client(BlockingClusterCalls):
         Returns:
             A context manager that yields the grant. Concurrent readers have the same `fence`.
         """
-        return self._lock(keys, {**keywords, "mode": "shared", "limit": None})
+        return self._create_lock(keys, {**keywords, "mode": "shared", "limit": None})
 
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
@@ -199,7 +199,7 @@ class Client(BlockingClusterCalls):
         Returns:
             A context manager that yields the grant, whose `fence` is None.
         """
-        return self._lock(key, {**keywords, "mode": "shared", "limit": limit})
+        return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
 
     def election(self, name: str) -> BlockingElection:
         """Return a leader election to campaign in or observe.
@@ -248,12 +248,12 @@ class Client(BlockingClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function cannot be decorated.
         """
-        keywords["wait"] = resolve_wait(on_held, keywords.get("wait", 0.0))
-        self._lock("-", keywords)  # validate the options at decoration time
+        keywords["wait"] = on_held_timeout(on_held, keywords.get("wait", 0.0))
+        self._create_lock("-", keywords)  # validate the options at decoration time
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
             return wrap_function_in_lock(
-                function, templates, lambda keys: self._lock(keys, keywords), on_held
+                function, templates, lambda keys: self._create_lock(keys, keywords), on_held
             )
 
         return decorate
@@ -275,7 +275,7 @@ class Client(BlockingClusterCalls):
             TypeError: The function is an `async def`, or an option has the wrong type.
             ValueError: A template or an option is invalid.
         """
-        check_usage(self._settings, key)
+        check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
             if inspect.iscoroutinefunction(function):
@@ -311,10 +311,10 @@ class Client(BlockingClusterCalls):
             UnknownOutcome: The outcome could not be determined. The request is withdrawn in the background.
         """
         thread = self._ensure_loop_thread()
-        holder = self._holder()
+        holder = self._thread_holder()
         record = record_acquire(thread.client._holds.client, key)
-        return thread.run(
-            thread.client._acquire_manual(key, wait, max_hold, holder, record),
+        return thread.run_coroutine(
+            thread.client._acquire_without_block(key, wait, max_hold, holder, record),
             undo_result=lambda got: (
                 thread.client._undo_manual_acquire(key, holder) if got else None
             ),
@@ -336,14 +336,14 @@ class Client(BlockingClusterCalls):
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
-            found = thread.client._holds.find_grant_to_release(key, self._holder())
+            found = thread.client._holds.find_grant_to_release(key, self._thread_holder())
         if thread is None or isinstance(found, str):
-            holds.report_nothing_released(key, str(found))
+            holds.log_nothing_released(key, str(found))
             return False
         if failed:
             found.mark_failed()
         try:
-            return thread.run(thread.client._release(found))
+            return thread.run_coroutine(thread.client._release(found))
         except HoldfastError as error:
             log.warning("release: %s", error)
             return False
@@ -358,7 +358,8 @@ class Client(BlockingClusterCalls):
         if thread is None:
             return None
         return cast(
-            "BlockingGrant | None", thread.client._holds.find_manual_grant(key, self._holder())
+            "BlockingGrant | None",
+            thread.client._holds.find_manual_grant(key, self._thread_holder()),
         )
 
     def report_late_write(self, stale: Stale) -> None:
@@ -394,7 +395,7 @@ class Client(BlockingClusterCalls):
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if (thread := self._loop_thread_if_running()) is not None:
-            thread.client._sessions.has_failed = is_failure(exc)
+            thread.client._sessions.has_failed = is_work_failure(exc)
         self.close()
 
     def close(self) -> None:
@@ -435,7 +436,7 @@ class Client(BlockingClusterCalls):
                 raise ClientClosed("the client was closed")
             return running
 
-    def _holder(self) -> object:
+    def _thread_holder(self) -> object:
         """Return the object that identifies the calling thread as a lock holder."""
         holder: object = getattr(self._local, "holder", None)
         if holder is None:
@@ -447,7 +448,7 @@ class Client(BlockingClusterCalls):
             ).atexit = False
         return holder
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the client in a forked child, including its mutex, which a parent thread may have held."""
         self._is_child = True
         if self._thread is not None:

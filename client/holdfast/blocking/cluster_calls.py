@@ -31,17 +31,17 @@ class BlockingClusterCalls(ABC):
     def status(self) -> ClusterInfo:
         """Return the cluster status from the first node that responds."""
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.status())
+        return thread.run_coroutine(thread.client.status())
 
     def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
         """Return the cluster status, or the error, from each endpoint."""
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.statuses())
+        return thread.run_coroutine(thread.client.statuses())
 
     def reports(self) -> dict[str, NodeReport | HoldfastError]:
         """Return the node's diagnostic report, or the error, from each endpoint."""
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.reports())
+        return thread.run_coroutine(thread.client.reports())
 
     def read_lock(self, key: str) -> LockInfo:
         """Return the holders and waiters of a key, with a linearizable read.
@@ -50,7 +50,7 @@ class BlockingClusterCalls(ABC):
             key: The key to read.
         """
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.read_lock(key))
+        return thread.run_coroutine(thread.client.read_lock(key))
 
     def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -63,7 +63,7 @@ class BlockingClusterCalls(ABC):
             after: The `next` cursor of the previous page.
         """
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.list_locks(prefix, limit=limit, after=after))
+        return thread.run_coroutine(thread.client.list_locks(prefix, limit=limit, after=after))
 
     def watch(
         self,
@@ -113,7 +113,7 @@ class BlockingClusterCalls(ABC):
         """
         thread = self._ensure_loop_thread()
         page = thread.client.history_page(key, since=since, until=until, after=after, limit=limit)
-        return thread.run(page)
+        return thread.run_coroutine(page)
 
     def history(
         self,
@@ -155,7 +155,7 @@ class BlockingClusterCalls(ABC):
             key: The key to diagnose.
         """
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.explain(key))
+        return thread.run_coroutine(thread.client.explain(key))
 
     def closures(
         self,
@@ -174,7 +174,7 @@ class BlockingClusterCalls(ABC):
             after: The `next` cursor of the previous page.
         """
         thread = self._ensure_loop_thread()
-        return thread.run(thread.client.closures(prefix, by=by, limit=limit, after=after))
+        return thread.run_coroutine(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
     def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
@@ -196,7 +196,7 @@ class BlockingClusterCalls(ABC):
         """
         thread = self._ensure_loop_thread()
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
-        return thread.run(work)
+        return thread.run_coroutine(work)
 
     def resolve(
         self,
@@ -225,4 +225,4 @@ class BlockingClusterCalls(ABC):
         work = thread.client.resolve(
             key, token=token, reason=reason, operator=operator, result=result, retain=retain
         )
-        return thread.run(work)
+        return thread.run_coroutine(work)

@@ -101,4 +101,4 @@ class BlockingLeadership:
         Returns:
             False if the leadership had already ended, or if the release is unacknowledged and being retried in the background.
         """
-        return self._thread.run(self._thread.client._release(self.grant))
+        return self._thread.run_coroutine(self._thread.client._release(self.grant))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.async_grant import checkpoint, complete
+from holdfast.async_grant import complete_with_result, store_checkpoint
 from holdfast.grant import Grant
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class CoroutineRunner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None:
+    def run_coroutine(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the client's event loop and wait for it to finish."""
 
 
@@ -49,7 +49,7 @@ class BlockingGrant(Grant):
             Unsuitable: The store is SQL or Redis.
         """
         self._raise_if_lost()  # first: a forked child has no event loop that could raise it
-        self._runner.run(checkpoint(self, value))
+        self._runner.run_coroutine(store_checkpoint(self, value))
 
     def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
@@ -69,7 +69,7 @@ class BlockingGrant(Grant):
             Unsuitable: The store is Redis.
         """
         self._raise_if_lost()
-        self._runner.run(complete(self, result, retain, key))
+        self._runner.run_coroutine(complete_with_result(self, result, retain, key))
 
 
 def make_grant_factory(runner: CoroutineRunner) -> Callable[[], Grant]:

@@ -38,17 +38,17 @@ def iterate_blocking(
     """Iterate synchronously over an asynchronous generator, and close it afterwards."""
     try:
         while not isinstance(
-            item := thread.run(next_with_timeout(thread, items, timeout)), EndOfIteration
+            item := thread.run_coroutine(next_with_timeout(thread, items, timeout)), EndOfIteration
         ):
             yield item
     finally:
         if not thread.is_in_this_process:
             forks.prevent_garbage_collection(items)
         elif not thread.is_stopped:
-            thread.run(_close(items))
+            thread.run_coroutine(_close_generator(items))
 
 
-async def _close(items: AsyncIterator[T]) -> None:
+async def _close_generator(items: AsyncIterator[T]) -> None:
     if isinstance(items, AsyncGenerator):
         await items.aclose()
 

@@ -56,10 +56,10 @@ class LoopThread:
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False
         self._thread.start()
-        CALLBACK_EXECUTOR.prepare()
+        CALLBACK_EXECUTOR.prestart_thread()
         _threads.add(self)
 
-    def run(
+    def run_coroutine(
         self,
         work: Coroutine[Any, Any, T],
         undo_result: Callable[[T], Coroutine[Any, Any, object] | None] = lambda _: None,
@@ -85,7 +85,7 @@ class LoopThread:
             self._submit_call(call)
             outcome, error = call.done.get()
         except BaseException:
-            self.call_soon(CrossThreadCall.abandon, call)
+            self.call_soon(CrossThreadCall.cancel_or_undo, call)
             raise
         if error is not None:
             try:
@@ -208,7 +208,7 @@ class CrossThreadCall:
         self._task = asyncio.get_running_loop().create_task(self._work, name="holdfast: call")
         self._task.add_done_callback(self._deliver_result)
 
-    def abandon(self) -> None:
+    def cancel_or_undo(self) -> None:
         """Cancel the task, or undo its result, because the calling thread was interrupted."""
         task = self._task
         if task is None:

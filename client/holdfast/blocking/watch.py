@@ -24,7 +24,7 @@ class BlockingWatch:
         self._timeout = timeout
         forks.register_for_fork_reset(self)
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Keep a forked child from garbage-collecting, and so closing, the parent's connection."""
         forks.prevent_garbage_collection(self._watch)
 
@@ -37,13 +37,15 @@ class BlockingWatch:
         return self
 
     def __next__(self) -> Event:
-        event = self._thread.run(next_with_timeout(self._thread, self._watch, self._timeout))
+        event = self._thread.run_coroutine(
+            next_with_timeout(self._thread, self._watch, self._timeout)
+        )
         if isinstance(event, EndOfIteration):
             raise StopIteration
         return event
 
     def __enter__(self) -> BlockingWatch:
-        self._thread.run(self._watch.begin())
+        self._thread.run_coroutine(self._watch.begin())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -52,7 +54,7 @@ class BlockingWatch:
     def close(self) -> None:
         """Stop watching and close the watch's connection."""
         if self._thread.is_in_this_process and not self._thread.is_stopped:
-            self._thread.run(self._close())
+            self._thread.run_coroutine(self._close())
 
     async def _close(self) -> None:
         self._watch.close()

@@ -119,7 +119,7 @@ def _start_process(
     # renewed, and the shell cannot resume a group that it did not start.
     with _ignore_signal(signal.SIGTSTP):
         process = subprocess.Popen(command, env=dict(environment), process_group=0)  # noqa: S603 - what the user typed
-    watchdog.watch(process.pid)
+    watchdog.register_process_group(process.pid)
     return process
 
 

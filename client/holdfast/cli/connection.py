@@ -55,7 +55,7 @@ def endpoints_option(command: CommandFunction) -> CommandFunction:
             show_envvar=True,
             type=click.Path(exists=True, dir_okay=False),
             expose_value=False,
-            callback=_store_credential,
+            callback=_record_credential,
             help=help_text,
         )(command)
     return click.option(
@@ -69,7 +69,7 @@ def endpoints_option(command: CommandFunction) -> CommandFunction:
     )(command)
 
 
-def _store_credential(context: click.Context, option: click.Parameter, value: str | None) -> None:
+def _record_credential(context: click.Context, option: click.Parameter, value: str | None) -> None:
     if option.name is not None:
         context.meta.setdefault(_CREDENTIALS_META_KEY, {})[option.name] = value
 

@@ -65,7 +65,7 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     """
     findings = _check_nodes_respond(second)
     non_members = find_non_members(second)
-    findings += _report_non_members(non_members)
+    findings += _warn_of_non_members(non_members)
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
     if second.reports:
         for check in _CHECKS:
@@ -88,10 +88,10 @@ def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
     seen = "every polled node responded"
     if others := sorted(find_members(poll) - poll.by_node.keys()):
         seen += f"; --endpoints omits {', '.join(others)}"
-    return findings or _report_ok(poll, "answers", seen)
+    return findings or _build_ok_finding(poll, "answers", seen)
 
 
-def _report_non_members(names: set[str]) -> list[Finding]:
+def _warn_of_non_members(names: set[str]) -> list[Finding]:
     """Return a warning for each running node that is not a cluster member."""
     return [
         Finding(
@@ -210,7 +210,7 @@ def _check_quorum(poll: ClusterPoll) -> list[Finding]:
         if spare == 1
         else f"the cluster tolerates {spare} node failures"
     )
-    return _report_ok(poll, "majority", seen)
+    return _build_ok_finding(poll, "majority", seen)
 
 
 def _check_peer_connections(poll: ClusterPoll) -> list[Finding]:
@@ -253,7 +253,7 @@ def _check_lag(poll: ClusterPoll) -> list[Finding]:
             )
     if behind or unadmitted:
         return behind
-    return _report_ok(poll, "lag", "every node is up to date")
+    return _build_ok_finding(poll, "lag", "every node is up to date")
 
 
 def _check_versions(poll: ClusterPoll) -> list[Finding]:
@@ -262,7 +262,7 @@ def _check_versions(poll: ClusterPoll) -> list[Finding]:
         seen = f"nodes run different versions: {', '.join(versions)}"
         advice = "finish the rolling upgrade, one node at a time (docs/operations/upgrading.md)"
         return [Finding("versions", "warning", _node_names(poll), seen, advice)]
-    return _report_ok(poll, "versions", f"all nodes run version {versions[0]}")
+    return _build_ok_finding(poll, "versions", f"all nodes run version {versions[0]}")
 
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
@@ -270,7 +270,7 @@ def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
     known = {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
     common, highest = min(known.values()), max(known.values())
     if highest == current:
-        return _report_ok(poll, "format level", f"the log uses format level {current}")
+        return _build_ok_finding(poll, "format level", f"the log uses format level {current}")
     if common == current:
         blockers = tuple(name for name, level in known.items() if level == common)
         seen = f"the log uses format level {current}; these nodes support no higher level"
@@ -309,7 +309,7 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
             findings.append(Finding("disk space", severity, (report.node,), seen, advice))
     slowest = max(report.raw["syncs"]["p99_us"] for report in poll.reports)
     seen = f"p99 fsync latency is at most {slowest / 1000:.1f} ms on every node"
-    return findings or _report_ok(poll, "disk", seen)
+    return findings or _build_ok_finding(poll, "disk", seen)
 
 
 def _check_stored_result_limits(poll: ClusterPoll) -> list[Finding]:
@@ -330,7 +330,7 @@ def _check_stored_result_limits(poll: ClusterPoll) -> list[Finding]:
     ]
     if not high:
         seen = f"stored results use less than {DONE_PERCENT_WARNING} % of their limits"
-        return _report_ok(poll, "done records", seen)
+        return _build_ok_finding(poll, "done records", seen)
     seen = f"stored results and attempts use {' and '.join(high)}; "
     seen += "at the limit, once() is refused before its work and complete() after it"
     advice = "shorten retention, store smaller results, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
@@ -354,7 +354,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
             advice += "; nodes with different limits or quotas refuse each other"
         severity: Severity = "bad" if name == "limits" else "warning"
         findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
-    return findings or _report_ok(poll, "settings", "all nodes have the same settings")
+    return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
 
 
 def relative_clock_rate_bounds(
@@ -432,7 +432,7 @@ def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
     if findings or not seen_any:
         return findings
     seen = f"no certificate expires within {CERTIFICATE_DAYS_WARNING} days"
-    return _report_ok(poll, "certificates", seen)
+    return _build_ok_finding(poll, "certificates", seen)
 
 
 def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
@@ -454,7 +454,7 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
     return findings
 
 
-def _report_ok(poll: ClusterPoll, check: str, seen: str) -> list[Finding]:
+def _build_ok_finding(poll: ClusterPoll, check: str, seen: str) -> list[Finding]:
     return [Finding(check, "ok", _node_names(poll), seen)]
 
 

@@ -23,6 +23,6 @@ NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 
 
-def from_child_status(status: int) -> int:
+def from_child_return_code(status: int) -> int:
     """Convert a subprocess return code to a shell exit code: 128 + n if signal n killed the process."""
     return 128 - status if status < 0 else status

@@ -145,7 +145,7 @@ async def _acquire_and_run(
             # A command that is asked to stop may clean up and exit with 0 without having finished its work.
             if status != 0 or relay.stop_forwarded:
                 grant.mark_failed()
-            ended.append(exit_codes.from_child_status(status))
+            ended.append(exit_codes.from_child_return_code(status))
             return ended[-1]
     except OSError as error:
         print_notice(

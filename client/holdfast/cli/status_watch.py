@@ -102,7 +102,7 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
 def format_status_line(before: ReportsByUrl, now: ReportsByUrl) -> str:
     """Format the status of the cluster and every node as one line for a log or pipe."""
     nodes = [
-        f"{each.node} {_format_state(each)} lag {_format_lag(each)}"
+        f"{each.node} {_format_node_role(each)} lag {_format_lag(each)}"
         for each in collect_reports(now).reports
     ]
     nodes += [
@@ -123,7 +123,7 @@ def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
             raw = response.raw
             table.add_row(
                 Text(response.node),
-                _format_state(response),
+                _format_node_role(response),
                 str(raw["term"]),
                 _format_lag(response),
                 str(raw["applied_index"]),
@@ -160,7 +160,7 @@ def error_code_or_unreachable(error: holdfast.HoldfastError) -> str:
     return error.code if isinstance(error, holdfast.Refused) and error.code else "unreachable"
 
 
-def _format_state(report: holdfast.NodeReport) -> str:
+def _format_node_role(report: holdfast.NodeReport) -> str:
     if report.leader is None:
         return "no leader"
     state = "leader" if report.leader == report.node else "follower"

@@ -61,7 +61,7 @@ class Watchdog:
             )
         return self
 
-    def watch(self, group: int) -> None:
+    def register_process_group(self, group: int) -> None:
         """Register the process group to kill if this process dies."""
         self._is_watching = True
         self._send_line(f"{group}\n")

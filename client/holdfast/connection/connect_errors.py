@@ -19,7 +19,7 @@ import aiohttp
 
 from holdfast.connection import credentials
 from holdfast.connection.transport import NotSent
-from holdfast.reading.certificate_dates import not_after_ms
+from holdfast.reading.certificate_dates import earliest_expiry_ms
 
 _NO_SUCH_NAME: Final = {
     getattr(socket, name) for name in ("EAI_NONAME", "EAI_NODATA") if hasattr(socket, name)
@@ -76,7 +76,7 @@ def _describe_client_certificate(tls: ssl.SSLContext | None) -> str:
         return "check the certificate's validity period and issuer"
     path = files.certificate_file
     try:
-        until = datetime.fromtimestamp(not_after_ms(Path(path)) / 1000, UTC)
+        until = datetime.fromtimestamp(earliest_expiry_ms(Path(path)) / 1000, UTC)
     except (OSError, ValueError) as error:
         return f"{path!r} can no longer be read ({error})"
     return f"{path!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"

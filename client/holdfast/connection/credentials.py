@@ -114,7 +114,7 @@ def tls_context(
         try:
             for path in (certificate, key):
                 pem_files.read_pem_blocks(path)
-            pem_files.load_chain(context, certificate, key)
+            pem_files.load_cert_and_key(context, certificate, key)
         except PemError as error:
             detail = f"{str(certificate)!r} with the key {str(key)!r} cannot be used: {error}"
             raise ValueError(detail) from None
@@ -188,7 +188,7 @@ def parse_bearer_token(data: bytes) -> str:
 
 def _read_token(path: Path) -> str:
     try:
-        return parse_bearer_token(small_files.read_bytes(path, BEARER_BYTES_MAX))
+        return parse_bearer_token(small_files.read_file_with_limit(path, BEARER_BYTES_MAX))
     except (OSError, ValueError) as error:
         raise ValueError(f"{str(path)!r} cannot be read: {describe_ssl_error(error)}") from None
 

@@ -31,20 +31,20 @@ class Endpoints:
     def __len__(self) -> int:
         return len(self.all)
 
-    def after(self, endpoint: str) -> str:
+    def next_after(self, endpoint: str) -> str:
         """Return the address that follows `endpoint` in round-robin order."""
         if endpoint not in self.all:
             return self.all[0]  # its node was removed
         return self.all[(self.all.index(endpoint) + 1) % len(self.all)]
 
-    def failed(self, endpoint: str) -> None:
+    def fail_over_from(self, endpoint: str) -> None:
         """Fail over from `endpoint` to the next one, unless another request already has."""
         if endpoint == self.current:
-            self.current = self.after(endpoint)
+            self.current = self.next_after(endpoint)
 
     def mark_overloaded(self, endpoint: str) -> None:
         """Switch away from an overloaded endpoint temporarily."""
-        self.failed(endpoint)
+        self.fail_over_from(endpoint)
         self.on_overloaded()
 
     def update_members(self, reporter: str, addresses: Sequence[str]) -> None:
@@ -59,6 +59,6 @@ class Endpoints:
             new = [each for each in addresses if each.partition("://")[0] == scheme]
             self.all = tuple(dict.fromkeys([*self._configured, *new[:DISCOVERED_ENDPOINTS_MAX]]))
 
-    def prefer(self, endpoint: str) -> None:
+    def switch_to(self, endpoint: str) -> None:
         """Send requests to `endpoint` until it fails."""
         self.current = endpoint

@@ -127,9 +127,9 @@ class HttpTransport:
         if token is not None:
             self.headers["Authorization"] = f"Bearer {token}"
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
-        session = self._session(_POOL_BY_REQUEST.get(type(request), PoolKind.CONTROL))
+        session = self._session_for_pool(_POOL_BY_REQUEST.get(type(request), PoolKind.CONTROL))
         if endpoint not in self._probed:
             await self._probe_tls(session, endpoint, seconds)
         headers = self.headers
@@ -155,7 +155,7 @@ class HttpTransport:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
-            raise _classify_failure(endpoint, error, seconds) from error
+            raise _classify_http_error(endpoint, error, seconds) from error
 
     async def _probe_tls(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float
@@ -190,7 +190,7 @@ class HttpTransport:
         path = f"/events?prefix={quote(prefix, safe='')}"
         feed = SseFeed(await self._open_download(endpoint, path, headers, seconds))
         try:
-            await feed.begin(seconds)
+            await feed.wait_until_started(seconds)
         except BaseException:
             feed.close()
             raise
@@ -204,7 +204,7 @@ class HttpTransport:
     async def _open_download(
         self, endpoint: str, path: str, headers: dict[str, str], seconds: float
     ) -> ByteStream:
-        session, url = self._session(PoolKind.STREAM), endpoint + wire.API_PREFIX + path
+        session, url = (self._session_for_pool(PoolKind.STREAM), endpoint + wire.API_PREFIX + path)
         try:
             async with self._clock.timeout(seconds):
                 reply = await session.get(
@@ -217,14 +217,14 @@ class HttpTransport:
                         reply.content_type, await _read_body(reply, PROBLEM_BYTES_MAX)
                     )
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise _classify_failure(endpoint, error, seconds) from error
+            raise _classify_http_error(endpoint, error, seconds) from error
         raise error_from_response(
             response_from_http(reply.status, body, self._clock.now(), endpoint)
         )
 
     def long_lived_http_session(self) -> aiohttp.ClientSession:
         """Return the aiohttp session for long-lived connections."""
-        return self._session(PoolKind.STREAM)
+        return self._session_for_pool(PoolKind.STREAM)
 
     async def aclose(self) -> None:
         """Close all connection pools and reject further requests."""
@@ -233,7 +233,7 @@ class HttpTransport:
             await session.close()
         self._sessions.clear()
 
-    def _session(self, pool: PoolKind) -> aiohttp.ClientSession:
+    def _session_for_pool(self, pool: PoolKind) -> aiohttp.ClientSession:
         if self._is_closed:
             raise ClientClosed("the client was closed")
         session = self._sessions.get(pool)
@@ -285,7 +285,7 @@ def response_from_http(
     return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
-def _classify_failure(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
+def _classify_http_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:
     if isinstance(error, connect_errors.CONNECT_ERRORS):
         return connect_errors.classify_connect_error(endpoint, error)
     if isinstance(error, TimeoutError):

@@ -105,7 +105,7 @@ class LeaderTracker:
                 )
                 is_open = False
             if is_open and leader == self._leader and before == endpoints.current:
-                endpoints.prefer(leader)
+                endpoints.switch_to(leader)
                 self._on_switched(before)
 
     def _on_switch_done(self, task: asyncio.Task[None]) -> None:

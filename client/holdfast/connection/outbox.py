@@ -38,7 +38,7 @@ class Outbox:
         self._in_flight: list[Set[int]] = []
         self._renewals_in_flight: list[Set[int]] = []
 
-    def withdraw(self, number: int) -> bool:
+    def remove_if_unsent(self, number: int) -> bool:
         """Remove an unsent request from the queue; return False if it was already sent."""
         self.waits.discard(number)
         self.renewals.discard(number)
@@ -91,7 +91,7 @@ class Outbox:
         size = ARRAY_HEADER_BYTES
         for number, packed in self.waiting.copy().items():
             if ARRAY_HEADER_BYTES + len(packed) > self.bytes_max:
-                self.withdraw(number)
+                self.remove_if_unsent(number)
                 self._refuse(
                     number,
                     f"a request of {len(packed)} bytes exceeds the frame limit of {self.bytes_max}",

@@ -30,7 +30,7 @@ class CallConnection(Protocol):
     def endpoint(self) -> str:
         """The address of the connected node."""
 
-    def forget(self, sent: PendingCall) -> None:
+    def abandon_call(self, sent: PendingCall) -> None:
         """Abandon a pending call, and drop its request if it is still unsent."""
 
 
@@ -56,13 +56,13 @@ class PendingCall(msgspec.Struct, eq=False):
         """The address of the node that handles this call."""
         return self.connection.endpoint
 
-    def outcome(
+    def decode_outcome(
         self, result: Entry | NotSent | NoResponse, request: Request | None = None
     ) -> Response | FailedAttempt:
         """Decode the future's result into a response or a failed attempt. Grants and opened sessions need `request`."""
         endpoint = self.endpoint
         if not isinstance(result, list):
-            self.forget()
+            self.abandon()
             return FailedAttempt(endpoint, result)
         try:
             return decode_response(result, request, self.sent_at, endpoint)
@@ -74,7 +74,7 @@ class PendingCall(msgspec.Struct, eq=False):
     ) -> Granted | Response | FailedAttempt:
         """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
         if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
-            return self.outcome(result)
+            return self.decode_outcome(result)
         try:
             # Fields that a newer node adds at the end are ignored.
             token, remaining_ms, fence, horizon, (previous,) = result[2:7]
@@ -101,11 +101,11 @@ class PendingCall(msgspec.Struct, eq=False):
         unreadable.__cause__ = error
         return FailedAttempt(self.endpoint, unreadable)
 
-    def stop(self) -> None:
+    def fail_with_no_response(self) -> None:
         """Wake the waiting caller with `NoResponse`."""
         if not self.future.done():
             self.future.set_result(NoResponse("the session ended while waiting for the lock"))
 
-    def forget(self) -> None:
+    def abandon(self) -> None:
         """Abandon this call, and drop its request if it is still unsent."""
-        self.connection.forget(self)
+        self.connection.abandon_call(self)

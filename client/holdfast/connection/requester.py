@@ -100,7 +100,7 @@ class Requester:
     bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
-    def send(self, entry: Entry, seconds: float) -> PendingCall | None:
+    def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
 
         Returns None if no stream can take it now. In that case, or if the attempt fails, call `request` or
@@ -110,9 +110,9 @@ class Requester:
             self.transport, "connections", None
         )
         connection = None if streams is None else streams.get(self.endpoints.current)
-        return None if connection is None else connection.send(entry, seconds)
+        return None if connection is None else connection.try_queue_request(entry, seconds)
 
-    async def request(
+    async def send_and_retry(
         self,
         request: Request,
         *,
@@ -142,7 +142,7 @@ class Requester:
             seconds = min(attempt_seconds, max(give_up_at - self.clock.now(), 0.0))
             try:
                 if first is None:
-                    response = await self.transport.attempt(endpoint, request, seconds=seconds)
+                    response = await self.transport.send_once(endpoint, request, seconds=seconds)
                 else:
                     endpoint, tried, first = first.endpoint, first, None
                     if isinstance(tried, FailedAttempt):
@@ -209,7 +209,7 @@ class Requester:
                 if outcome is None:  # no response yet, which is normal while waiting
                     state.may_have_acted = True
                     state.last_error = f"{endpoint} did not respond"
-                    endpoint = self.endpoints.after(endpoint)
+                    endpoint = self.endpoints.next_after(endpoint)
                     if self.clock.now() >= give_up_at:
                         _raise_retries_exhausted(state)
                 else:
@@ -246,7 +246,7 @@ class Requester:
         self, endpoint: str, request: Request, seconds: float
     ) -> Response | _RetryableFailure:
         try:
-            response = await self.transport.attempt(endpoint, request, seconds=seconds)
+            response = await self.transport.send_once(endpoint, request, seconds=seconds)
         except (NotSent, NoResponse) as error:
             return _classify_transport_error(error)
         return _classify_response(endpoint, response)
@@ -269,8 +269,10 @@ class Requester:
         state.may_have_acted |= failed.failure is FailureKind.UNKNOWN
         state.lasting_failures = state.lasting_failures + 1 if failed.is_lasting else 0
         state.unsent = failed.unsent
-        leave = self.endpoints.mark_overloaded if failed.is_overloaded else self.endpoints.failed
-        leave(endpoint)
+        if failed.is_overloaded:
+            self.endpoints.mark_overloaded(endpoint)
+        else:
+            self.endpoints.fail_over_from(endpoint)
         if give_up_at < math.inf and self._should_fail_fast(state, failed):
             state.others = len(self.endpoints) - 1
             _raise_retries_exhausted(state)

@@ -31,7 +31,7 @@ class SseFeed:
         self._received_revision = 0
         self._error: Exception | None = None
 
-    async def begin(self, seconds: float) -> None:
+    async def wait_until_started(self, seconds: float) -> None:
         """Wait until the node reports the revision at which the feed starts."""
         while self.revision < 0:
             await self._read_chunk(seconds)

@@ -130,20 +130,22 @@ class StreamConnection:
             give_up_at = self._clock.now() + seconds
             await self._wait_for_slot(entry, seconds)
             seconds = max(0.0, give_up_at - self._clock.now())
-        sent = self.send(entry, seconds, has_slot=True)
+        sent = self.try_queue_request(entry, seconds, has_slot=True)
         if sent is None:
             raise NotSent(f"the stream to {self.endpoint} was closed")
         try:
             result = await sent.future
         except BaseException:
-            sent.forget()
+            sent.abandon()
             raise
-        outcome = sent.outcome(result, request)
+        outcome = sent.decode_outcome(result, request)
         if isinstance(outcome, FailedAttempt):
             raise outcome.error
         return outcome
 
-    def send(self, entry: Entry, seconds: float, *, has_slot: bool = False) -> PendingCall | None:
+    def try_queue_request(
+        self, entry: Entry, seconds: float, *, has_slot: bool = False
+    ) -> PendingCall | None:
         """Queue a request without waiting; return None if the window is full or the connection is closed.
 
         `has_slot` means that the caller has already waited for a window slot.
@@ -174,10 +176,10 @@ class StreamConnection:
             self._schedule_call_timeout(give_up_at)
         return sent
 
-    def forget(self, sent: PendingCall) -> None:
+    def abandon_call(self, sent: PendingCall) -> None:
         """Abandon a pending call and free its window slot."""
         self._pending.pop(sent.number, None)
-        self._outbox.withdraw(sent.number)
+        self._outbox.remove_if_unsent(sent.number)
         self._on_calls_finished()
 
     def _on_calls_finished(self) -> None:
@@ -186,9 +188,9 @@ class StreamConnection:
         if self._slot_waiters:
             self._wake_slot_waiters()
         if self._is_retired:
-            self.retire()
+            self.close_when_idle()
 
-    def retire(self) -> None:
+    def close_when_idle(self) -> None:
         """Close the connection as soon as all pending calls have their responses."""
         self._is_retired = True
         if not self._pending:
@@ -394,7 +396,7 @@ class StreamConnection:
         overdue = [n for n, each in self._pending.items() if each.give_up_at <= now]
         for number in overdue:
             each = self._pending.pop(number)
-            is_unsent = self._outbox.withdraw(number)
+            is_unsent = self._outbox.remove_if_unsent(number)
             if each.future.done():
                 continue
             is_silent |= self._last_received_at < each.sent_at and not each.is_wait
@@ -419,7 +421,7 @@ class StreamConnection:
         text = f"the stream to {self.endpoint} ended: {reason}"
         for number, each in self._pending.items():
             if not each.future.done():
-                is_unsent = self._outbox.withdraw(number)
+                is_unsent = self._outbox.remove_if_unsent(number)
                 each.future.set_result(NotSent(text) if is_unsent else NoResponse(text))
         for reference in self._listeners.values():
             if reference is not None and (listener := reference()) is not None:

@@ -38,7 +38,7 @@ class StreamFeed:
         self._error: Exception | None = None
         self._message_arrived = asyncio.Event()
 
-    async def begin(self, prefix: str, after: int | None, seconds: float) -> None:
+    async def start_watch(self, prefix: str, after: int | None, seconds: float) -> None:
         """Start the watch and wait until the node reports its starting revision."""
         window = stream_wire.EVENTS_WINDOW_MAX
         try:

@@ -107,9 +107,9 @@ def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any
         "mode": request.mode,
         "session": request.session,
         "remaining_ms": remaining_ms,
-        "previous": _by_key(keys, previous, _decode_previous_hold),
+        "previous": _decode_values_by_key(keys, previous, _decode_previous_hold),
         "previous_horizon": horizon,
-        "checkpoint": _by_key(keys, checkpoints, _decode_checkpoint),
+        "checkpoint": _decode_values_by_key(keys, checkpoints, _decode_checkpoint),
     }
     if request.limit is not None:
         response["limit"] = request.limit
@@ -118,7 +118,7 @@ def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any
     return response
 
 
-def _by_key(keys: list[str], values: list[Any], decode: Callable[[Any], Any]) -> Any:
+def _decode_values_by_key(keys: list[str], values: list[Any], decode: Callable[[Any], Any]) -> Any:
     if len(keys) == len(values) == 1:
         return decode(values[0])
     return dict(zip(keys, map(decode, values), strict=True))

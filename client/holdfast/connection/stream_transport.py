@@ -51,7 +51,7 @@ class StreamTransport:
         self._plain = plain
         self._clock = clock
         self.connections: dict[str, StreamConnection] = {}
-        """The open stream connections by endpoint. The fast path (`Requester.send`) uses them directly."""
+        """The open stream connections by endpoint. The fast path (`Requester.send_on_fast_path`) uses them directly."""
         self._retired: set[StreamConnection] = set()
         """The connections that take no new requests and close after their last response."""
         self._closing: set[asyncio.Task[None]] = set()
@@ -59,9 +59,9 @@ class StreamTransport:
         self._refused_until: dict[str, float] = {}
         self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
-        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._drain_if_unwatched)
+        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._retire_if_no_watches)
 
-    def attempt(
+    def send_once(
         self, endpoint: str, request: Request, *, seconds: float
     ) -> Coroutine[Any, Any, Response]:
         """Send one request over the stream if possible, and otherwise over HTTP.
@@ -70,7 +70,7 @@ class StreamTransport:
         """
         entry = encode_request(request)
         if entry is None:
-            return self._plain.attempt(endpoint, request, seconds=seconds)
+            return self._plain.send_once(endpoint, request, seconds=seconds)
         connection = self.connections.get(endpoint)
         if connection is None:
             return self._connect_and_attempt(endpoint, request, entry, seconds)
@@ -84,7 +84,7 @@ class StreamTransport:
         connection = await self._open_connection(endpoint, seconds)
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
-            return await self._plain.attempt(endpoint, request, seconds=seconds)
+            return await self._plain.send_once(endpoint, request, seconds=seconds)
         return await connection.request(entry, request, seconds)
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
@@ -101,7 +101,7 @@ class StreamTransport:
         if connection is None or not connection.can_watch:
             return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
         feed = StreamFeed(connection, self._clock, endpoint)
-        await feed.begin(prefix, after, seconds)
+        await feed.start_watch(prefix, after, seconds)
         return feed
 
     def subscribe_session(
@@ -142,7 +142,7 @@ class StreamTransport:
                 self._connect(endpoint), name="holdfast: stream"
             )
             self._opening[endpoint] = opening
-            opening.add_done_callback(lambda task: self._on_opened(endpoint, task))
+            opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
         # A caller's cancellation or timeout must not cancel the shared connection attempt.
         await asyncio.wait({opening}, timeout=seconds)
         if not opening.done():
@@ -152,7 +152,7 @@ class StreamTransport:
         connection = opening.result()
         return None if isinstance(connection, float) else connection
 
-    def _on_opened(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
+    def _on_stream_open(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
         self._opening.pop(endpoint, None)
         if task.cancelled() or task.exception() is not None:
             return  # the waiting callers get the error from the task
@@ -169,7 +169,7 @@ class StreamTransport:
             await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
         return endpoint in self.connections
 
-    def _drain_if_unwatched(self, endpoint: str) -> None:
+    def _retire_if_no_watches(self, endpoint: str) -> None:
         """Retire the connection to the previous endpoint, unless it still carries watches."""
         connection = self.connections.get(endpoint)
         if connection is not None and connection.has_watches:
@@ -177,7 +177,7 @@ class StreamTransport:
         if connection is not None:
             del self.connections[endpoint]
             self._retired.add(connection)
-            connection.retire()
+            connection.close_when_idle()
         for callback in list(self._push_callbacks.values()):
             callback(())
 

@@ -77,7 +77,7 @@ class FailedAttempt:
 class Transport(Protocol):
     """The interface for sending one typed request to one endpoint."""
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send a request once and return its response within `seconds`, or raise `NotSent` or `NoResponse`."""
 
     async def aclose(self) -> None:
@@ -168,9 +168,9 @@ class LazyTransport:
         self._inner: Transport | None = None
         self._endpoints: Endpoints | None = None
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one request through the real transport, creating it if necessary."""
-        return await self._transport().attempt(endpoint, request, seconds=seconds)
+        return await self._transport().send_once(endpoint, request, seconds=seconds)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float

@@ -45,7 +45,7 @@ class TaskAttempt:
         try:
             return self._call_task_through_wrappers(None)
         except Exception as error:
-            if self._may_have_acted():
+            if self._may_have_had_effect():
                 raise
             raise NoEffect(error) from error
 
@@ -54,9 +54,9 @@ class TaskAttempt:
         result = self._call_task_through_wrappers(recover)
         return NOT_DONE if self._is_not_done else result
 
-    def run(self, body: Callable[[], Any]) -> Any:
+    def run_body_or_recover(self, body: Callable[[], Any]) -> Any:
         """Call `body`, or `recover` during a recovery, and record how it ended."""
-        if self._recover is None and self._may_have_acted():
+        if self._recover is None and self._may_have_had_effect():
             raise RuntimeError(
                 "a base class called the body of a OnceTask twice in one attempt; use autoretry_for or self.retry instead"
             ) from self.body_error
@@ -93,7 +93,7 @@ class TaskAttempt:
                 "a base class of a OnceTask returned without calling self.run; raise Ignore to skip a task"
             )
 
-    def _may_have_acted(self) -> bool:
+    def _may_have_had_effect(self) -> bool:
         error = self.body_error
         cause = error.exc if isinstance(error, Retry) else error
         return self._has_started and not isinstance(cause, self._no_effect_errors)

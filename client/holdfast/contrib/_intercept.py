@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def intercept(owner: type, name: str, hook: Callable[..., Any]) -> None:
+def intercept_method(owner: type, name: str, hook: Callable[..., Any]) -> None:
     """Turn `instance.name(*args, **kwargs)` into `hook(instance, method, args, kwargs)` for direct instances of `owner`.
 
     Call this for each subclass. The hook then runs once per call, outside all overrides. Repeating it has no effect.

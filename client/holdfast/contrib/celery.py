@@ -35,15 +35,15 @@ from celery.utils.time import get_exponential_backoff_interval
 import holdfast
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
-from holdfast.contrib._intercept import intercept
+from holdfast.contrib._intercept import intercept_method
 from holdfast.decorator import (
     GrantScope,
     KeyTemplates,
     current_grant,
     is_coroutine_or_generator,
 )
-from holdfast.exits import is_failure
-from holdfast.once import RETAIN_SECONDS, OnceFunction, check_usage
+from holdfast.exits import is_work_failure
+from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -160,8 +160,8 @@ class _GuardedTask(_Task):
 
     @classmethod
     def _install_hooks(cls) -> None:
-        intercept(cls, "__call__", cls._around_call)
-        intercept(cls, "run", cls._around_run)
+        intercept_method(cls, "__call__", cls._around_call)
+        intercept_method(cls, "run", cls._around_run)
 
     @property
     def grant(self) -> BlockingGrant:
@@ -303,12 +303,12 @@ class LockedTask(_GuardedTask):
         try:
             return run(*args, **kwargs)
         except BaseException as error:
-            if is_failure(error):  # a base class may catch it before it reaches the lock
+            if is_work_failure(error):  # a base class may catch it before it reaches the lock
                 self.grant.mark_failed()
             raise
 
     @functools.cached_property
-    def _keys(self) -> KeyTemplates:
+    def _key_templates(self) -> KeyTemplates:
         return KeyTemplates(self.run, self.lock or ())
 
     def _run_locked(self, body: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
@@ -317,7 +317,7 @@ class LockedTask(_GuardedTask):
             return self._around_call(self._run_locked, (body, args, kwargs), {})
         state: _LockedCall = states[-1]
         state.locks.close()  # a base class may run the body repeatedly
-        keys = self._keys(args, kwargs)
+        keys = self._key_templates(args, kwargs)
         lock = client_of(self.app).lock(
             keys, wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
         )
@@ -447,7 +447,7 @@ class OnceTask(_GuardedTask):
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
         client = client_of(self.app)
-        check_usage(client._settings, self.once)
+        check_store_and_key(client._settings, self.once)
         attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_errors)
         with self._track_call(attempt):
             try:
@@ -467,4 +467,4 @@ class OnceTask(_GuardedTask):
             return self._around_call(
                 lambda *_, **__: self._around_run(run, args, kwargs), args, kwargs
             )
-        return attempts[-1].run(lambda: run(*args, **kwargs))
+        return attempts[-1].run_body_or_recover(lambda: run(*args, **kwargs))

@@ -30,8 +30,8 @@ from django.db import connections
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.contrib import process_owner
-from holdfast.contrib._intercept import intercept
-from holdfast.exits import is_failure
+from holdfast.contrib._intercept import intercept_method
+from holdfast.exits import is_work_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -66,8 +66,8 @@ class LockedCommand(BaseCommand):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        intercept(cls, "execute", cls._run_and_release)
-        intercept(cls, "handle", cls._lock_if_needed_and_handle)
+        intercept_method(cls, "execute", cls._run_and_release)
+        intercept_method(cls, "handle", cls._lock_if_needed_and_handle)
 
     def lock_key(self, *_args: Any, **_options: Any) -> str:
         """Return the lock key for this run; override this to derive the key from the command's arguments.
@@ -127,7 +127,7 @@ class LockedCommand(BaseCommand):
         try:
             output = handle(*args, **options)
         except BaseException as error:
-            if is_failure(error):  # an override may catch it before it reaches the lock
+            if is_work_failure(error):  # an override may catch it before it reaches the lock
                 self.grant.mark_failed()
             raise
         if inspect.iscoroutine(output) or inspect.isgenerator(output):
@@ -156,7 +156,7 @@ class LockedCommand(BaseCommand):
     def _acquire(self, stack: ExitStack, key: str, options: dict[str, Any]) -> bool:
         """Hold `key` until `stack` is closed. Return False if the command is to be skipped."""
         interrupter = _LockLossInterrupter()
-        lock = stack.enter_context(_connect()).lock(
+        lock = stack.enter_context(_connect_from_settings()).lock(
             key,
             wait=self.lock_wait,
             ttl=self.lock_ttl,
@@ -180,7 +180,7 @@ class LockedCommand(BaseCommand):
             code = exit_codes.USAGE if is_usage_error else exit_codes.UNREACHABLE
             raise CommandError(str(error), returncode=code) from error
         stack.callback(_warn_of_open_transactions, type(self).__module__)
-        stack.enter_context(interrupter.interruptible())
+        stack.enter_context(interrupter.allow_interrupt())
         return True
 
     def _write_stderr(self, message: str, options: dict[str, Any]) -> None:
@@ -200,7 +200,7 @@ def _warn_of_open_transactions(command: str) -> None:
             )
 
 
-def _connect() -> holdfast.Client:
+def _connect_from_settings() -> holdfast.Client:
     address = getattr(settings, "HOLDFAST_ADDRESS", None)
     if not address:
         raise ImproperlyConfigured(
@@ -231,7 +231,7 @@ class _LockLossInterrupter:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     @contextmanager
-    def interruptible(self) -> Iterator[None]:
+    def allow_interrupt(self) -> Iterator[None]:
         """Let a lost lock interrupt the block, and suppress that interrupt so that the lock raises `LockLost` instead."""
         # Python gives interrupts to the main thread; a command that runs elsewhere learns of the loss at its end.
         self._is_running = threading.current_thread() is threading.main_thread()

@@ -25,7 +25,7 @@ from holdfast.fencing.statements import (
     returns_rows,
     unsupported_database_error,
 )
-from holdfast.fencing.transactions import refuse_async, within_transaction
+from holdfast.fencing.transactions import refuse_async, require_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -131,8 +131,8 @@ class DbapiGuard:
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
-        with refusals_told(self._on_refused), within_transaction(connection):
-            self._fence_table_accessor(connection).raise_all(wanted, fence)
+        with refusals_told(self._on_refused), require_transaction(connection):
+            self._fence_table_accessor(connection).raise_floors(wanted, fence)
 
     def highest(self, connection: Connection, key: str) -> int | None:
         """Look up the highest fence seen for a key.
@@ -144,7 +144,7 @@ class DbapiGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._fence_table_accessor(connection).highest(key)
+        return self._fence_table_accessor(connection).highest_fence(key)
 
     def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         refuse_async(connection)

@@ -33,7 +33,7 @@ from holdfast.fencing.statements import (
     render_statement,
     unsupported_database_error,
 )
-from holdfast.fencing.transactions import refuse_async, within_transaction
+from holdfast.fencing.transactions import refuse_async, require_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -131,8 +131,8 @@ class SqlGuard:
         # With an asynchronous driver, SQLAlchemy's adapter and the driver's connection each hold part of the state.
         raw = connection.connection
         parts = (raw.dbapi_connection, raw.driver_connection)
-        with refusals_told(self._on_refused), within_transaction(*parts):
-            floors.raise_all(wanted, fence)
+        with refusals_told(self._on_refused), require_transaction(*parts):
+            floors.raise_floors(wanted, fence)
 
     def highest(self, connection: Connection | Session, key: str) -> int | None:
         """Look up the highest fence seen for a key.
@@ -144,7 +144,7 @@ class SqlGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._fence_table_accessor(_connection_of(connection)).highest(key)
+        return self._fence_table_accessor(_connection_of(connection)).highest_fence(key)
 
     def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect

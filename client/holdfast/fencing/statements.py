@@ -77,7 +77,7 @@ class FenceTable:
     dialect: str
     execute: Execute
 
-    def raise_all(self, keys: Sequence[str], fence: int) -> None:
+    def raise_floors(self, keys: Sequence[str], fence: int) -> None:
         """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
         if len(keys) == 1:
             self._advance_one_fence(keys[0], fence)
@@ -86,14 +86,14 @@ class FenceTable:
         else:
             self._advance_fences_in_savepoint(keys, fence)
 
-    def highest(self, key: str) -> int | None:
+    def highest_fence(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, or None for an unknown key."""
         rows = self.execute(_SELECT_FENCE, {"key": key})
         return int(rows[0][0]) if rows else None
 
     def _advance_one_fence(self, key: str, fence: int) -> None:
         if not self.execute(_UPSERT_FENCE, {"key": key, "fence": fence}):
-            raise Stale(key, fence, self.highest(key) or fence)
+            raise Stale(key, fence, self.highest_fence(key) or fence)
 
     def _advance_fences_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
         """Update the fences of several keys atomically, inside a PostgreSQL savepoint.
@@ -118,7 +118,7 @@ class FenceTable:
         template = _UPSERT_FENCES.replace("{wanted}", wanted)
         moved = self.execute(template, {**names, "fence": fence})
         if not moved:
-            floors = ((key, self.highest(key) or 0) for key in keys)
+            floors = ((key, self.highest_fence(key) or 0) for key in keys)
             key, highest = next((key, floor) for key, floor in floors if floor > fence)
             raise Stale(key, fence, highest)
 

@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["refuse_async", "refuse_autocommit", "within_transaction"]
+__all__ = ["refuse_async", "refuse_autocommit", "require_transaction"]
 
 _IN_TRANSACTION: Final = (2, 3)
 """The libpq statuses of an open transaction: PQTRANS_INTRANS, and PQTRANS_INERROR for a failed one."""
 
 
 @contextmanager
-def within_transaction(*connections: object) -> Iterator[None]:
+def require_transaction(*connections: object) -> Iterator[None]:
     """Raise `RuntimeError` unless the block runs inside a database transaction.
 
     `connections` are the layers of one connection: the driver's object and any wrapper around it.

@@ -104,7 +104,7 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
         ),
         WriteCallDefinition(
             bodies.ForceReleaseBody,
-            _adapt_body_only_builder(operations.force_release),
+            _adapt_body_only_builder(operations.parse_force_release_request),
             outcomes.ForceReleased,
             lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
         ),

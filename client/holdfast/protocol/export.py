@@ -61,7 +61,7 @@ class UnsealedBlockHeaderLine(msgspec.Struct, tag="open", tag_field="line", froz
     before: str
 
 
-class EndLine(msgspec.Struct, tag="end", tag_field="line", frozen=True):
+class ExportEndLine(msgspec.Struct, tag="end", tag_field="line", frozen=True):
     """The last line of an export, which shows that the file is not truncated."""
 
     records: int
@@ -99,4 +99,4 @@ def _encode_chunks(
         yield _encode_lines([line, *map(build_event_view, records)])
         before = block.hash
         count += len(records)
-    yield _encode_lines([opening, *map(build_event_view, opened), EndLine(count)])
+    yield _encode_lines([opening, *map(build_event_view, opened), ExportEndLine(count)])

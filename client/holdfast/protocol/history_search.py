@@ -28,12 +28,12 @@ class HistorySearch:
         self.found: list[EventRecord] = []
         self.following: int | None = None
 
-    def step(self, event_log: EventLog) -> bool:
+    def scan_blocks(self, event_log: EventLog) -> bool:
         """Search the next few blocks and return whether the page is complete."""
         read, found = self._read, self.found
         records, self._after = event_log.search_key_events(read.key, self._after, BLOCKS_PER_STEP)
         for record in records:
-            if not read.includes(record.wall_ms):
+            if not read.includes_time(record.wall_ms):
                 continue
             if len(found) == read.limit:
                 self.following = found[-1].revision

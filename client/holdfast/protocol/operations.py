@@ -78,7 +78,7 @@ class KeyHistoryQuery:
     after: int
     limit: int
 
-    def includes(self, wall_ms: int) -> bool:
+    def includes_time(self, wall_ms: int) -> bool:
         """Return whether a wall-clock time is in the requested range."""
         is_early = self.from_ms is not None and wall_ms < self.from_ms
         return not is_early and (self.to_ms is None or wall_ms <= self.to_ms)
@@ -238,7 +238,7 @@ def validate_stale_write_report(body: bodies.StaleWriteReportBody) -> bodies.Sta
 # -- what an operator does -------------------------------------------------------------------------------------------------
 
 
-def force_release(body: bodies.ForceReleaseBody) -> operations.ForceRelease:
+def parse_force_release_request(body: bodies.ForceReleaseBody) -> operations.ForceRelease:
     """Build a validated `ForceRelease` from a request body."""
     token = None if body.token is None else fields.validate_token(body.token)
     return operations.ForceRelease(

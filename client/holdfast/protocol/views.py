@@ -351,11 +351,11 @@ def build_lock_state_view(
         None if lock.closed is None else build_closed_key_view(lock.closed),
         checkpoint_view(lock.checkpoint),
         build_previous_hold_view(lock.previous),
-        holder_count=holder_count(len(lock.holders) + lock.more_holders, shown_max),
+        holder_count=holder_count_if_truncated(len(lock.holders) + lock.more_holders, shown_max),
     )
 
 
-def holder_count(count: int, shown_max: int) -> int | msgspec.UnsetType:
+def holder_count_if_truncated(count: int, shown_max: int) -> int | msgspec.UnsetType:
     """Return the `holder_count` response field, which is omitted unless the list of holders is truncated."""
     return count if count > shown_max else msgspec.UNSET
 
@@ -373,15 +373,15 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         granted.mode,
         granted.session,
         granted.remaining_ms,
-        _by_key(keys, [build_previous_hold_view(each) for each in granted.previous]),
+        _one_value_or_by_key(keys, [build_previous_hold_view(each) for each in granted.previous]),
         granted.previous_horizon,
-        _by_key(keys, [checkpoint_view(each) for each in checkpoints]),
+        _one_value_or_by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
         msgspec.UNSET if granted.recovering is None else granted.recovering,
     )
 
 
-def _by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
+def _one_value_or_by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
     return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
 
 

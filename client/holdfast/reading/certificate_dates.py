@@ -17,7 +17,7 @@ END: Final = "-----END CERTIFICATE-----"
 _SEQUENCE, _UTC_TIME, _GENERALIZED_TIME, _VERSION = 0x30, 0x17, 0x18, 0xA0
 
 
-def not_after_ms(path: Path) -> int:
+def earliest_expiry_ms(path: Path) -> int:
     """Return the earliest expiry among the certificates in a PEM file, in Unix milliseconds.
 
     Raises:

@@ -38,7 +38,7 @@ class PemError(ValueError):
 def read_pem_blocks(path: Path) -> str:
     """Read the PEM blocks of a file without the surrounding text, or raise `PemError`."""
     try:
-        data = small_files.read_bytes(path, PEM_BYTES_MAX)
+        data = small_files.read_file_with_limit(path, PEM_BYTES_MAX)
     except text_encoding.NotText:
         raise PemError(path, "is not a PEM file: it is too long") from None
     except (OSError, ValueError) as error:
@@ -64,7 +64,7 @@ def read_pem_blocks(path: Path) -> str:
         raise PemError(path, "is not a PEM file: a block has non-ASCII characters") from None
 
 
-def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def load_cert_and_key(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Load a certificate chain and its private key into a TLS context, or raise `PemError`."""
     try:
         context.load_cert_chain(certificate, key, password=lambda: b"")

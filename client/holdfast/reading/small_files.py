@@ -48,7 +48,7 @@ def strip_bom_and_whitespace(data: bytes) -> bytes:
     return data.rstrip(b"\r\n")
 
 
-def read_bytes(path: Path, bytes_max: int) -> bytes:
+def read_file_with_limit(path: Path, bytes_max: int) -> bytes:
     """Read a whole file of at most `bytes_max` bytes.
 
     Raises:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast.results.closed import Checkpoint, parse_checkpoints_by_key, parse_fences
-from holdfast.results.locks import MS_PER_SECOND, Previous, previous_by_key
+from holdfast.results.locks import MS_PER_SECOND, Previous, parse_previous_by_key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -43,7 +43,7 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
         parse_fences(keys, body["fence"]),
         keys,
         str(body.get("mode", "exclusive")),
-        previous_by_key(keys, body.get("previous")),
+        parse_previous_by_key(keys, body.get("previous")),
         int(body.get("previous_horizon") or 0),
         parse_checkpoints_by_key(keys, body.get("checkpoint")),
         body.get("limit"),

@@ -186,7 +186,7 @@ def parse_previous_hold(raw: object) -> Previous | None:
     )
 
 
-def previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | None]:
+def parse_previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | None]:
     """Parse the `previous` field of an acquire response (one record, a list or a mapping) into a mapping by key."""
     if isinstance(raw, list):
         return {key: parse_previous_hold(each) for key, each in zip(keys, raw, strict=False)}

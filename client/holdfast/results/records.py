@@ -165,7 +165,7 @@ def parse_late_writes(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
     )
 
 
-def wall_ms(moment: datetime | float | None) -> int | None:
+def to_unix_ms(moment: datetime | float | None) -> int | None:
     """Convert an aware `datetime` or Unix seconds to Unix milliseconds, passing None through.
 
     Raises:

@@ -35,18 +35,20 @@ class BackgroundTasks:
         task.add_done_callback(_retrieve_exception if awaited else _log_failure)
         return task
 
-    def call(self, callbacks: tuple[Callable[..., object], ...], *arguments: object) -> None:
+    def spawn_callbacks(
+        self, callbacks: tuple[Callable[..., object], ...], *arguments: object
+    ) -> None:
         """Run each user callback, synchronous or asynchronous, in a background task."""
         for callback in callbacks:
             self.spawn(_run_callback(callback, *arguments), "callback")
 
-    def cancel(self) -> None:
+    def cancel_all(self) -> None:
         """Cancel all background tasks except the current one."""
         current = asyncio.current_task()
         for task in [each for each in self._tasks if each is not current]:
             task.cancel()
 
-    async def finish(self) -> None:
+    async def wait_for_all(self) -> None:
         """Wait until all background tasks except the current one have ended."""
         current = asyncio.current_task()
         while rest := {each for each in self._tasks if each is not current}:

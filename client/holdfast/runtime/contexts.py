@@ -46,7 +46,7 @@ class TaskAndThreadNames:
         self._names: dict[weakref.ref[object], tuple[int, str, str | None]] = {}
         self._numbers = itertools.count(1)
 
-    def get_name(self, holder: object, note: str | None, is_holding: bool) -> str:
+    def context_name_of(self, holder: object, note: str | None, is_holding: bool) -> str:
         """Return the context name of a task or thread, which stays unchanged while it holds a lock."""
         known = self._names.get(weakref.ref(holder))
         if known is not None and (is_holding or known[2] == note):

@@ -85,7 +85,7 @@ class EventLoopBinding:
             self._rebind_loop()
         return asyncio.current_task(self._loop)
 
-    def task(self) -> asyncio.Task[Any] | None:
+    def current_task(self) -> asyncio.Task[Any] | None:
         """Return the current task, or raise `RuntimeError` outside an event loop. Passing the loop avoids a system call."""
         is_here = self._thread == get_ident() and self._is_running()
         return asyncio.current_task(self._loop if is_here else None)
@@ -105,7 +105,7 @@ class EventLoopBinding:
                 transport = self._requester.transport = self._make_transport()
                 if isinstance(transport, LeaderAwareTransport):
                     transport.track_leader(self._requester.endpoints)
-            self._sessions.resume()
+            self._sessions.resume_on_new_loop()
         self._register_shutdown_hook()
 
     def _register_shutdown_hook(self) -> None:

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 class Forkable(Protocol):
     """An object that must reset its state in a forked child."""
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the object in the child process, immediately after a fork."""
         ...
 
@@ -50,7 +50,7 @@ def prevent_garbage_collection(*inherited: object) -> None:
 def _after_fork_in_child() -> None:
     fork_counter.forks += 1
     for each in list(_registered):
-        each._forked()
+        each._reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):

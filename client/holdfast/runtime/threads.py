@@ -34,21 +34,21 @@ class DaemonThreadPool(Executor):
     def __init__(self, name: str, count_max: int) -> None:
         self._name = name
         self._count_max = count_max
-        self._forked()
+        self._reset_after_fork()
         forks.register_for_fork_reset(self)
 
-    def _forked(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the pool to no threads and an empty queue, as a forked child needs."""
         # Use no mutexes: a signal handler may re-enter the pool at any point.
         self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
         self._idle: deque[None] = deque()  # an item for each thread that waits for work
         self._threads: list[threading.Thread] = []
 
-    def prepare(self) -> None:
+    def prestart_thread(self) -> None:
         """Start one worker thread in advance, because Python cannot start threads during shutdown."""
         if not self._threads:
             self._idle.append(None)
-            self._start()
+            self._start_thread_if_below_max()
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
@@ -59,12 +59,12 @@ class DaemonThreadPool(Executor):
         try:
             self._idle.pop()
         except IndexError:
-            self._start()
+            self._start_thread_if_below_max()
         done: Future[T] = Future()
         self._queue.put((done, lambda: work(*args, **kwargs)))
         return done
 
-    def _start(self) -> None:
+    def _start_thread_if_below_max(self) -> None:
         if len(self._threads) >= self._count_max:
             return
         name = f"holdfast: {self._name} {len(self._threads) + 1}"

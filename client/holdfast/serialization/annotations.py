@@ -10,7 +10,7 @@ from enum import Enum
 from types import SimpleNamespace, UnionType
 from typing import Any
 
-from holdfast.serialization.records import field_names
+from holdfast.serialization.records import record_field_names
 from holdfast.serialization.tagged import BUILT_IN, LITERALS
 
 
@@ -68,7 +68,7 @@ def _register_record_or_enum(
         return [getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)]
     if hasattr(kind, "__required_keys__"):  # a TypedDict
         return list(typing.get_type_hints(kind, localns=scope).values())
-    names = () if issubclass(kind, Enum) else field_names(kind)
+    names = () if issubclass(kind, Enum) else record_field_names(kind)
     if names is None:
         is_general = kind in (object, UnionType) or kind.__module__ in ("typing", "collections.abc")
         if not (is_general or kind in LITERALS or kind in BUILT_IN.values()):

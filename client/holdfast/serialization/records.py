@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 
-def field_names(kind: Any) -> tuple[str, ...] | None:
+def record_field_names(kind: Any) -> tuple[str, ...] | None:
     """Return the field names of a record class, or None for any other class."""
     if dataclasses.is_dataclass(kind):
         return tuple([each.name for each in dataclasses.fields(kind)])
@@ -25,7 +25,7 @@ def field_names(kind: Any) -> tuple[str, ...] | None:
 
 def field_values_by_name(value: object) -> dict[str, Any] | None:
     """Return the fields of a record by name, or None for any other value."""
-    names = field_names(type(value))
+    names = record_field_names(type(value))
     if names is None:
         return None
     extra: dict[str, Any] = getattr(value, "model_extra", None) or {}
@@ -43,7 +43,7 @@ def build_record(kind: Any, fields: dict[str, Any]) -> object:
         accepted = inspect.signature(kind).parameters
         record = kind(**copy.deepcopy({name: fields[name] for name in fields if name in accepted}))
     except Exception:  # it may reject values that it has already converted
-        if not fields.keys() >= set(field_names(kind) or ()):
+        if not fields.keys() >= set(record_field_names(kind) or ()):
             raise
         record = object.__new__(kind)
     for name, value in fields.items():

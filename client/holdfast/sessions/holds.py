@@ -73,7 +73,7 @@ class HoldRegistry:
             else:
                 by_key[key] = {token: grant}
 
-    def mark_manual(self, grant: Grant) -> None:
+    def mark_manually_acquired(self, grant: Grant) -> None:
         """Mark a grant as acquired by `acquire_lock`, so that it can be released by key."""
         self._manual_tokens.add(grant.token)
         if self._lost:
@@ -106,7 +106,7 @@ class HoldRegistry:
         """Return each grant once for each of its keys."""
         return [grant for on_key in self._by_key.values() for grant in on_key.values()]
 
-    def are_manual(self, tokens: Collection[int]) -> bool:
+    def are_manually_acquired(self, tokens: Collection[int]) -> bool:
         """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""
         return self._manual_tokens.issuperset(tokens)
 
@@ -173,7 +173,7 @@ class HoldRegistry:
             return []
         return [each for each in list(found.values()) if each.token in self._manual_tokens]
 
-    def forget(self, grant: Grant) -> bool:
+    def unregister(self, grant: Grant) -> bool:
         """Unregister a grant and return whether it was registered."""
         token, by_key = grant.token, self._by_key
         if token in self._manual_tokens:
@@ -256,7 +256,7 @@ def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
     )
 
 
-def report_nothing_released(key: str | Grant, reason: str) -> None:
+def log_nothing_released(key: str | Grant, reason: str) -> None:
     """Log why `release_lock` returns False.
 
     Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.

@@ -54,7 +54,7 @@ class Lease:
     """The number of failed renewal attempts since the last successful one."""
 
     @classmethod
-    def opened(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
+    def for_new_session(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
         """Create the lease of a newly opened session."""
         return cls(ttl, renewed_at=sent_at, deadline=safe_lease_deadline(sent_at, remaining))
 
@@ -74,11 +74,11 @@ class Lease:
         """Return the seconds for which the session is certainly alive, or 0.0."""
         return max(0.0, self.deadline - now)
 
-    def renew_at(self) -> float:
+    def renewal_due_at(self) -> float:
         """Return the time at which the next renewal is due."""
         return self.renewed_at + self.ttl * RENEW_FRACTION
 
-    def risk_at(self) -> float:
+    def warning_due_at(self) -> float:
         """Return the time at which to warn the holders unless a renewal succeeds first."""
         return self.deadline - self.ttl * RISK_FRACTION
 
@@ -86,7 +86,7 @@ class Lease:
         """Return whether the lease is good, at risk or ended at `now`."""
         if now >= self.deadline:
             return LeasePhase.ENDED
-        return LeasePhase.AT_RISK if now >= self.risk_at() else LeasePhase.GOOD
+        return LeasePhase.AT_RISK if now >= self.warning_due_at() else LeasePhase.GOOD
 
 
 @dataclass(slots=True)
@@ -113,7 +113,7 @@ class HoldTimeLimit:
         """Return the time at which the hold exceeds a limit. It only moves later."""
         return min(self.granted_at + self.max_hold, self.progressed_at + self.progress_within)
 
-    def risk_at(self, ttl: float) -> float:
+    def warning_due_at(self, ttl: float) -> float:
         """Return the time at which to warn the holder: a third of the shortest limit or TTL before the end."""
         return self.ends_at() - min(ttl, self.max_hold, self.progress_within) * RISK_FRACTION
 
@@ -135,13 +135,13 @@ class RequestIdAllocator:
     """The allocated request ids, starting at the oldest unsettled one."""
     _done: set[int] = field(default_factory=set)
 
-    def take(self) -> int:
+    def allocate(self) -> int:
         """Allocate the next request id."""
         self.last = request_id = self.last + 1
         self.open.append(request_id)
         return request_id
 
-    def settle(self, request_id: int) -> None:
+    def mark_settled(self, request_id: int) -> None:
         """Record that a request id will never be sent again."""
         unsettled, done = self.open, self._done
         if not unsettled or unsettled[0] != request_id:
@@ -151,16 +151,16 @@ class RequestIdAllocator:
         while done and unsettled and unsettled[0] in done:
             done.remove(unsettled.popleft())
 
-    def unsettled(self) -> list[int]:
+    def unsettled_ids(self) -> list[int]:
         """Return the request ids that may still be retried or cancelled."""
         return [each for each in self.open if each not in self._done]
 
     @property
-    def settled(self) -> int:
+    def settled_up_to(self) -> int:
         """The highest request id up to which all ids are settled."""
         return self.open[0] - 1 if self.open else self.last
 
     @property
     def retained_outcome_count(self) -> int:
         """The number of outcomes that the cluster must retain, counted from the oldest unsettled request id."""
-        return self.last - self.settled
+        return self.last - self.settled_up_to

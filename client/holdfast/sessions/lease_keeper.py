@@ -52,10 +52,10 @@ class SessionProtocol(Protocol):
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
 
-    def end_if_gone(self, response: Response) -> None:
+    def end_if_cluster_ended_it(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
 
-    def end_if_idle(self) -> None:
+    def end_if_retired_and_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
 
     def handle_forced_release(self, token: int) -> None:
@@ -89,10 +89,10 @@ class LeaseKeeper:
         self._renewer: asyncio.Task[None] | None = None
         self._is_sleeping = False
 
-    def begin(self, background: BackgroundTasks, callbacks: BackgroundTasks) -> None:
+    def start_tasks(self, background: BackgroundTasks, callbacks: BackgroundTasks) -> None:
         """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
         self._background, self._callbacks = background, callbacks
-        self._renewer = background.spawn(self._renew(is_due=False), "renew")
+        self._renewer = background.spawn(self._run_renewal_loop(is_due=False), "renew")
         background.spawn(self._monitor_lease(), "watch")
         for grant in list(self._holds.values()):
             self.monitor_time_limit(grant)
@@ -102,23 +102,23 @@ class LeaseKeeper:
         if self._is_sleeping and self._renewer is not None and self._holds:
             self._is_sleeping = False
             self._renewer.cancel()
-            self._renewer = self._background.spawn(self._renew(is_due=True), "renew")
+            self._renewer = self._background.spawn(self._run_renewal_loop(is_due=True), "renew")
 
     def monitor_time_limit(self, grant: Grant) -> None:
         """Start a task that ends the session when the grant exceeds its time limit, if it has one."""
         if grant._bound is not None:
             self._background.spawn(self._enforce_time_limit(grant, grant._bound), "bound")
 
-    def warn(self, grant: Grant) -> None:
+    def notify_at_risk(self, grant: Grant) -> None:
         """Call the grant's `on_at_risk` callbacks."""
-        self._callbacks.call(grant._hooks.on_at_risk, grant, grant.remaining())
+        self._callbacks.spawn_callbacks(grant._hooks.on_at_risk, grant, grant.remaining())
 
     async def _sleep_until_renewal(self) -> None:
         self._is_sleeping = True
-        await self._clock.sleep_until(self.lease.renew_at())
+        await self._clock.sleep_until(self.lease.renewal_due_at())
         self._is_sleeping = False
 
-    async def _renew(self, *, is_due: bool) -> None:
+    async def _run_renewal_loop(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
         seconds = min(lease.ttl * RENEW_ATTEMPT_FRACTION, RENEW_ATTEMPT_SECONDS_MAX)
         request = RenewBody(session.id)
@@ -128,7 +128,7 @@ class LeaseKeeper:
             if any(exceeded_time_limit(each._bound, clock.now()) for each in self._holds.values()):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
-                final = await self._requester.request(
+                final = await self._requester.send_and_retry(
                     request,
                     give_up_at=math.inf,
                     attempt_seconds=seconds,
@@ -141,13 +141,13 @@ class LeaseKeeper:
             if response.code is None:
                 left = max(0.0, lease.deadline - clock.now())
                 lease.record_renewal(response.sent_at, remaining_lease_seconds(response))
-                self._callbacks.call(self._on_renewed, left)
+                self._callbacks.spawn_callbacks(self._on_renewed, left)
                 self.is_at_risk = False
                 for token in response.body.get("forced") or ():
                     session.handle_forced_release(int(token))
                 await self._sleep_until_renewal()
                 continue
-            session.end_if_gone(response)
+            session.end_if_cluster_ended_it(response)
             if session.ended.done():
                 return
             self._record_renewal_failure(str(error_from_response(response)))
@@ -165,12 +165,12 @@ class LeaseKeeper:
                 self._session.expire_locally()
                 return
             if phase is LeasePhase.GOOD:
-                await self._clock.sleep_until(self.lease.risk_at())
+                await self._clock.sleep_until(self.lease.warning_due_at())
                 continue
             if not self.is_at_risk:
                 self.is_at_risk = True
                 for grant in list(self._holds.values()):
-                    self.warn(grant)
+                    self.notify_at_risk(grant)
             await self._clock.sleep_until(self.lease.deadline)
 
     async def _enforce_time_limit(self, grant: Grant, bound: HoldTimeLimit) -> None:
@@ -182,13 +182,13 @@ class LeaseKeeper:
             if loss is not None:
                 self._session.end(loss[1], code=loss[0], close=False)
                 return
-            risk_at, ends_at = bound.risk_at(self.lease.ttl), bound.ends_at()
+            risk_at, ends_at = bound.warning_due_at(self.lease.ttl), bound.ends_at()
             if now < risk_at:
                 await self._clock.sleep_until(risk_at)
                 continue
             if warned_for != ends_at:
                 warned_for = ends_at
-                self.warn(grant)
+                self.notify_at_risk(grant)
             await self._clock.sleep_until(ends_at)
 
 
@@ -202,5 +202,5 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
 
     Another node may accept the request, because each node keeps its old access rules until it restarts.
     """
-    requester.endpoints.failed(response.endpoint)
+    requester.endpoints.fail_over_from(response.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)

@@ -69,7 +69,7 @@ class SessionPool:
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
         return shared if is_ready else None
 
-    async def session(self, ttl: float | None) -> Session:
+    async def get_or_open_session(self, ttl: float | None) -> Session:
         """Return the shared session, opening it if necessary, or open a dedicated one if `ttl` is given."""
         if ttl is not None:
             opening = self._background.spawn(self._open_session(ttl), "open", awaited=True)
@@ -104,16 +104,16 @@ class SessionPool:
         session_id = self._new_session_id()
         request = OpenSessionBody(round(ttl * MS_PER_SECOND), session_id, self._settings.owner)
         give_up_at = self._requester.clock.now() + self._settings.timeout
-        response = (await self._requester.request(request, give_up_at=give_up_at)).response
+        response = (await self._requester.send_and_retry(request, give_up_at=give_up_at)).response
         if response.code is not None:
             raise error_from_response(response)
         session = Session(
             self._requester,
             session_id=session_id,
-            lease=Lease.opened(ttl, response.sent_at, remaining_lease_seconds(response)),
+            lease=Lease.for_new_session(ttl, response.sent_at, remaining_lease_seconds(response)),
             request_timeout=self._settings.timeout,
             callbacks=self._background,
-            forget=self._holds.forget,
+            forget=self._holds.unregister,
             on_renewed=self._settings.on_renewed,
         )
         if self.is_closed:
@@ -126,13 +126,15 @@ class SessionPool:
         self._open[session] = None
         session.ended.add_done_callback(lambda _: self._on_session_ended(session))
 
-    def resume(self) -> None:
+    def resume_on_new_loop(self) -> None:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
         self._loop = asyncio.get_running_loop()
         self._background = BackgroundTasks()
         self._opening = None
         for session in list(self._open):
-            session.resume(self._background, is_held=self._holds.are_manual(session.tokens()))
+            session.resume_on_new_loop(
+                self._background, is_held=self._holds.are_manually_acquired(session.held_tokens())
+            )
             self._track_open_session(session)
 
     def _on_session_ended(self, session: Session) -> None:
@@ -163,18 +165,18 @@ class SessionPool:
             await asyncio.gather(*closing)
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
-                    await self._background.finish()
+                    await self._background.wait_for_all()
             except TimeoutError:
                 log.warning(
                     "callbacks or session closes were still running when the client was closed; cancelling them"
                 )
         finally:
-            self._background.cancel()
+            self._background.cancel_all()
             await self._requester.transport.aclose()
             if self.on_all_closed is not None:
                 await self.on_all_closed()
 
-    def abandon(self) -> None:
+    def schedule_close_after_gc(self) -> None:
         """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""
         loop = self._loop
         if loop is None or self.is_closed:
@@ -196,4 +198,4 @@ class SessionPool:
 
 def _retire_opened_session(opening: asyncio.Task[Session]) -> None:
     if not opening.cancelled() and opening.exception() is None:
-        opening.result().retire()
+        opening.result().stop_accepting_acquires()

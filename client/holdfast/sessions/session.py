@@ -4,7 +4,7 @@
   a close would record its holds as `released`, and the next holder would assume that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
 * An acquire with an unknown outcome is cancelled by its request id. Cancels and releases are retried until acknowledged.
-* Acquire, release and complete first try the fast path (`Requester.send`). `test_fast_path.py` holds it equal to the
+* Acquire, release and complete first try the fast path (`Requester.send_on_fast_path`). `test_fast_path.py` holds it equal to the
   general path.
 """
 
@@ -110,10 +110,10 @@ class Session:
         if isinstance(transport, PushTransport):
             transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
-        self._keeper.begin(self._background, self._callbacks)
-        self._unacknowledged.begin(self._background)
+        self._keeper.start_tasks(self._background, self._callbacks)
+        self._unacknowledged.start_retries(self._background)
 
-    def resume(self, callbacks: BackgroundTasks, *, is_held: bool) -> None:
+    def resume_on_new_loop(self, callbacks: BackgroundTasks, *, is_held: bool) -> None:
         """Restart renewals and unfinished releases on a new event loop.
 
         `is_held` is False if the old loop closed inside a `with` block. The holds are then lost, and left to expire.
@@ -125,7 +125,7 @@ class Session:
             return
         self._start_tasks()
 
-    def tokens(self) -> list[int]:
+    def held_tokens(self) -> list[int]:
         """Return the tokens of the held locks."""
         return list(self._holds)
 
@@ -153,10 +153,10 @@ class Session:
         May raise `Unreachable` or `UnknownOutcome`. An unknown outcome or a cancellation withdraws the request.
         """
         ids = self.ids
-        request_id = ids.take()
+        request_id = ids.allocate()
         settled = ids.open[0] - 1
         if request_id - settled >= RETAINED_OUTCOMES_MAX:
-            self.retire()
+            self.stop_accepting_acquires()
         first: Granted | Response | FailedAttempt | None = None
         sent = None
         try:
@@ -169,24 +169,24 @@ class Session:
                 if attempt is not None:
                     entry += (*LOCK_OPTION_DEFAULTS, attempt)
                 if options is DEFAULTS or (left := wait_until - self._clock.now()) <= 0.0:
-                    sent = self._requester.send(entry, self._attempt_seconds)
+                    sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
                 else:
                     sent = self._send_waiting_acquire(entry, left)
                 if sent is not None and len(keys) == 1:
                     first = sent.decode_grant(await sent.future, keys[0])
                 elif sent is not None:
                     request = bodies.AcquireBody(keys=list(keys), session=self.id)
-                    first = sent.outcome(await sent.future, request)
+                    first = sent.decode_outcome(await sent.future, request)
         except BaseException:
             if sent is not None:
-                sent.forget()
-            self._unacknowledged.withdraw(request_id)
+                sent.abandon()
+            self._unacknowledged.retry_cancel_acquire(request_id)
             raise
         finally:
             if sent is not None:
                 self._waits.discard(sent)
         if isinstance(first, Granted):
-            ids.settle(request_id)
+            ids.mark_settled(request_id)
             return first
         return await self._acquire_with_retries(
             keys, request_id, wait_until, context, options, first
@@ -219,7 +219,7 @@ class Session:
             is_known, is_granted = True, response.code is None
             if is_granted:
                 return self._decode_grant(response)
-            self.end_if_gone(response)
+            self.end_if_cluster_ended_it(response)
         except Unreachable:
             is_known = True
             raise
@@ -230,11 +230,11 @@ class Session:
             return response
         finally:
             if is_known:
-                self.ids.settle(request_id)
+                self.ids.mark_settled(request_id)
                 if not is_granted:  # the caller is about to call `register_hold`
-                    self.end_if_idle()
+                    self.end_if_retired_and_idle()
             else:
-                self._unacknowledged.withdraw(request_id)
+                self._unacknowledged.retry_cancel_acquire(request_id)
 
     def _decode_grant(self, response: Response) -> Granted:
         """Decode a grant; if it is malformed, end the session so that the lock does not stay held."""
@@ -251,7 +251,7 @@ class Session:
         if grant._bound is not None:
             keeper.monitor_time_limit(grant)
         if keeper.is_at_risk:
-            keeper.warn(grant)
+            keeper.notify_at_risk(grant)
 
     async def release(self, grant: Grant, holds: HoldRegistry) -> bool:
         """Leave one level of a grant, and release the lock at the outermost level.
@@ -271,26 +271,28 @@ class Session:
             and (loss := exceeded_time_limit(grant._bound, now)) is not None
         ):
             self.end(loss[1], code=loss[0], close=False)
-        if not holds.forget(grant):
+        if not holds.unregister(grant):
             return False
         grant._state = "released"
         token = grant.token
         self._holds.pop(token, None)
         first, sent, outcome = None, None, grant._outcome
         if outcome is None:
-            sent = self._requester.send([RELEASE, 0, self.id, token], self._attempt_seconds)
+            sent = self._requester.send_on_fast_path(
+                [RELEASE, 0, self.id, token], self._attempt_seconds
+            )
         if sent is not None:
             try:
                 result = await sent.future
             except BaseException:
-                sent.forget()
-                self._unacknowledged.release(bodies.ReleaseBody(token, self.id))
+                sent.abandon()
+                self._unacknowledged.retry_release(bodies.ReleaseBody(token, self.id))
                 raise
             if isinstance(result, list) and result[0] == RELEASE:
                 if not self.is_open:
-                    self.end_if_idle()
+                    self.end_if_retired_and_idle()
                 return True
-            first = sent.outcome(result)
+            first = sent.decode_outcome(result)
         return await self._release_with_retries(grant, first)
 
     async def _release_with_retries(
@@ -307,7 +309,7 @@ class Session:
             )
         except BaseException as error:
             # A release by token is idempotent, so a retry is always safe.
-            self._unacknowledged.release(request)
+            self._unacknowledged.retry_release(request)
             if isinstance(error, HoldfastError):
                 log.warning(
                     "release of token %d is not acknowledged, retrying in the background: %s",
@@ -321,13 +323,13 @@ class Session:
             log.warning(
                 "release of token %d was refused: %s", grant.token, error_from_response(response)
             )
-            self.end_if_gone(response)
+            self.end_if_cluster_ended_it(response)
             if response.code not in HOLD_ENDED_CODES:
-                self._unacknowledged.release(request)
+                self._unacknowledged.retry_release(request)
                 return False
         self._unacknowledged.outcomes.pop(grant.token, None)
         if not self.is_open:
-            self.end_if_idle()
+            self.end_if_retired_and_idle()
         return is_released
 
     async def complete(
@@ -336,16 +338,17 @@ class Session:
         """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.bind_loop()
         entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
-        first, sent = None, None if keys else self._requester.send(entry, self._attempt_seconds)
+        first = None
+        sent = None if keys else self._requester.send_on_fast_path(entry, self._attempt_seconds)
         if sent is not None:
             try:
                 reply = await sent.future
             except BaseException:
-                sent.forget()
+                sent.abandon()
                 raise
             if isinstance(reply, list) and reply[0] == COMPLETE:
                 return None
-            first = sent.outcome(reply)
+            first = sent.decode_outcome(reply)
         response = await self.request(
             bodies.CompleteBody(self.id, grant.token, result, retain_ms, keys), first
         )
@@ -358,9 +361,9 @@ class Session:
         self._requester.bind_loop()
         give_up_at = self._clock.now() + self._request_timeout
         response = (
-            await self._requester.request(request, give_up_at=give_up_at, first=first)
+            await self._requester.send_and_retry(request, give_up_at=give_up_at, first=first)
         ).response
-        self.end_if_gone(response)
+        self.end_if_cluster_ended_it(response)
         return response
 
     def mark_completed(self, grant: Grant) -> None:
@@ -368,7 +371,7 @@ class Session:
         self._forget_hold(grant)
         grant._mark_released()
         self._holds.pop(grant.token, None)
-        self.end_if_idle()
+        self.end_if_retired_and_idle()
 
     def handle_forced_release(self, token: int) -> None:
         """Mark a force-released hold as lost, and acknowledge it so that renewals stop reporting it.
@@ -399,7 +402,9 @@ class Session:
     def _send_waiting_acquire(self, entry: Entry, left: float) -> PendingCall | None:
         """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
         entry[5] = capped_wait_ms(left)
-        sent = self._requester.send(entry, waiting_acquire_timeout(left + self._request_timeout))
+        sent = self._requester.send_on_fast_path(
+            entry, waiting_acquire_timeout(left + self._request_timeout)
+        )
         if sent is not None:
             self._waits.add(sent)
         return sent
@@ -418,7 +423,7 @@ class Session:
             session_requests.build_acquire, self.id, self.ids, request_id, keys, context, options
         )
         if wait_until <= now:
-            return self._requester.request(
+            return self._requester.send_and_retry(
                 request_for(0), give_up_at=now + self._request_timeout, first=first
             )
         return self._requester.send_waiting_acquire(
@@ -440,8 +445,8 @@ class Session:
         self.ended.set_result(reason)
         self.is_open = False
         for sent in self._waits:
-            sent.stop()
-        self._background.cancel()
+            sent.fail_with_no_response()
+        self._background.cancel_all()
         for grant in list(self._holds.values()):
             self.mark_lost(grant, code, reason)
         if close:
@@ -458,8 +463,8 @@ class Session:
         if is_newly_lost:
             for cancel in list(grant._cancel_bodies):
                 cancel()
-            self._callbacks.call(grant._hooks.on_lost, grant)
-        self.end_if_idle()
+            self._callbacks.spawn_callbacks(grant._hooks.on_lost, grant)
+        self.end_if_retired_and_idle()
 
     async def close(self, seconds: float, held_by_running_threads: Collection[int] = ()) -> bool:
         """Close the session within `seconds`, and return whether the cluster acknowledged it.
@@ -476,15 +481,15 @@ class Session:
                 releases.append(bodies.ReleaseBody(token, self.id))
         self.end("the client was closed", code=LossCode.CLOSED, close=False)
         if is_at_work:
-            return await self._try_send_all(releases + self._unacknowledged.requests(), seconds)
+            return await self._try_send_all(releases + self._unacknowledged.pending(), seconds)
         return await self._close(seconds)
 
-    def retire(self) -> None:
+    def stop_accepting_acquires(self) -> None:
         """Stop accepting acquires, and end the session once it has no holds or open requests."""
         self.is_open = False
-        self.end_if_idle()
+        self.end_if_retired_and_idle()
 
-    def end_if_idle(self) -> None:
+    def end_if_retired_and_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
         if not self.is_open and not self._holds and self.ids.retained_outcome_count == 0:
             self.end("the session was replaced")
@@ -503,7 +508,7 @@ class Session:
         if isinstance(self._requester.transport, PushTransport):
             self._requester.transport.unsubscribe_session(self.id)
 
-    def end_if_gone(self, response: Response) -> None:
+    def end_if_cluster_ended_it(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
         code = response.code
         if code in SESSION_GONE_CODES:

@@ -36,7 +36,7 @@ def build_acquire(
         session=session,
         request_id=request_id,
         wait_ms=wait_ms,
-        settled=ids.settled or None,
+        settled=ids.settled_up_to or None,
         context=context,
         **options.body(),
     )
@@ -51,7 +51,7 @@ async def send_with_fallback(
 ) -> Response:
     """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
     response = (
-        await requester.request(request, give_up_at=give_up_at, ended=ended, first=first)
+        await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
     ).response
     is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
@@ -62,4 +62,4 @@ async def send_with_fallback(
         request.token,
     )
     plain = bodies.ReleaseBody(request.token, request.session)
-    return (await requester.request(plain, give_up_at=give_up_at, ended=ended)).response
+    return (await requester.send_and_retry(plain, give_up_at=give_up_at, ended=ended)).response

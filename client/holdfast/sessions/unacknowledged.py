@@ -43,32 +43,32 @@ class CleanupRetrier:
         self.outcomes: dict[int, Request] = {}
         """The unacknowledged releases that carry an outcome, by token. A close must not overtake them."""
 
-    def begin(self, background: BackgroundTasks) -> None:
+    def start_retries(self, background: BackgroundTasks) -> None:
         """Start on the running event loop, resuming the retries that an earlier loop left unfinished."""
         self._background = background
-        for request_id in self._ids.unsettled():
-            self.withdraw(request_id)
+        for request_id in self._ids.unsettled_ids():
+            self.retry_cancel_acquire(request_id)
         releases, self._releases = self._releases, []
         for request in releases:
-            self.release(request)
+            self.retry_release(request)
 
-    def requests(self) -> list[Request]:
+    def pending(self) -> list[Request]:
         """Return all unacknowledged releases and cancels, for a caller that cannot close the session."""
         plain = [each for each in self._releases if each.outcome is None]
         return [*plain, *self.requests_due_before_close()]
 
     def requests_due_before_close(self) -> list[Request]:
         """Return the requests that must precede a close, because the close would record their holds as finished work."""
-        cancels = [bodies.CancelBody(self._session.id, each) for each in self._ids.unsettled()]
+        cancels = [bodies.CancelBody(self._session.id, each) for each in self._ids.unsettled_ids()]
         return [*self.outcomes.values(), *cancels]
 
-    def release(self, request: bodies.ReleaseBody) -> None:
+    def retry_release(self, request: bodies.ReleaseBody) -> None:
         """Retry a release in the background until it is acknowledged."""
         if not self._session.ended.done():
             self._releases.append(request)
             self._background.spawn(self._retry_until_acknowledged(request), "release")
 
-    def withdraw(self, request_id: int) -> None:
+    def retry_cancel_acquire(self, request_id: int) -> None:
         """Cancel an acquire with an unknown outcome in the background, removing its waiter or its hold."""
         if not self._session.ended.done():
             self._background.spawn(self._cancel_acquire_with_retries(request_id), "withdraw")
@@ -80,14 +80,14 @@ class CleanupRetrier:
 
     async def _cancel_acquire_with_retries(self, request_id: int) -> None:
         await self._retry_until_acknowledged(bodies.CancelBody(self._session.id, request_id))
-        self._ids.settle(request_id)
-        self._session.end_if_idle()
+        self._ids.mark_settled(request_id)
+        self._session.end_if_retired_and_idle()
 
     async def _send_forced_release_ack(self, token: int) -> None:
         request = bodies.ReleaseBody(token, self._session.id)
         # The expected response is `not_held`. The end of the session cancels the retries.
-        final = await self._requester.request(request, give_up_at=math.inf)
-        self._session.end_if_gone(final.response)
+        final = await self._requester.send_and_retry(request, give_up_at=math.inf)
+        self._session.end_if_cluster_ended_it(final.response)
 
     async def _retry_until_acknowledged(self, request: Request) -> None:
         while True:
@@ -103,5 +103,5 @@ class CleanupRetrier:
         if isinstance(request, bodies.ReleaseBody) and request in self._releases:
             self._releases.remove(request)
             self.outcomes.pop(request.token, None)
-        self._session.end_if_gone(response)
-        self._session.end_if_idle()
+        self._session.end_if_cluster_ended_it(response)
+        self._session.end_if_retired_and_idle()

@@ -147,9 +147,9 @@ def create_store_transport(
     """Create the client transport for a store. Only a file-backed memory store does I/O at this point."""
     store = address.capabilities.store
     if store.startswith("memory"):
-        from holdfast.stores.memory.store import open_memory
+        from holdfast.stores.memory.store import open_memory_transport
 
-        return open_memory(address, clock)
+        return open_memory_transport(address, clock)
     from holdfast.stores.transport import StoreTransport
 
     if store == "redis":

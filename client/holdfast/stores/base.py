@@ -78,7 +78,7 @@ def session_gone_refusal(ended: str | None) -> Refusal:
     )
 
 
-def not_held(ended: str | None) -> Refusal:
+def not_held_refusal(ended: str | None) -> Refusal:
     """Build the refusal for a token that the session does not hold, saying how the hold ended if known."""
     if ended is None:
         return Refusal(Code.NOT_HELD, "this session holds no lock with this token")
@@ -132,7 +132,7 @@ def closed_key_refusal(closure: ClosedView) -> Refusal:
     )
 
 
-def payload_mismatch() -> Refusal:
+def payload_mismatch_refusal() -> Refusal:
     """Build the refusal for an idempotency key that is reused with different arguments."""
     return _convert_table_refusal(refusals.payload_mismatch())
 
@@ -226,11 +226,11 @@ class Store(Protocol):
         """
         ...
 
-    async def renew(self, session: str) -> int:
+    async def renew_session(self, session: str) -> int:
         """Restart the lease of a session and return the milliseconds left."""
         ...
 
-    async def close(self, session: str) -> list[int]:
+    async def close_session(self, session: str) -> list[int]:
         """Close a session, idempotently, and return the tokens that were released."""
         ...
 
@@ -242,19 +242,19 @@ class Store(Protocol):
         """Release a hold, idempotently, recording the outcome of its work if given."""
         ...
 
-    async def cancel(self, session: str, request_id: int) -> int | None:
+    async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
         ...
 
-    async def read(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockView:
         """Return the holder and waiters of one key."""
         ...
 
-    async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
         ...
 
-    async def time_ms(self) -> int:
+    async def read_clock_ms(self) -> int:
         """Return the store's clock in milliseconds. This also serves as a health check."""
         ...
 
@@ -267,17 +267,17 @@ class Store(Protocol):
 class OnceResultStore(Protocol):
     """The additional operations of a store that supports `once` attempts and stored results."""
 
-    async def complete(
+    async def complete_hold(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold and close `keys` (default: the attempt's key, or else all). Return the retention left. Idempotent."""
         ...
 
-    async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
+    async def resolve_closed_key(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a key or mark it done. Return whether the hold `token` had left anything to resolve."""
         ...
 
-    async def closures(
+    async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key."""

@@ -39,19 +39,19 @@ class GrantedHolds:
             if len(self._sessions) > SESSIONS_MAX:
                 del self._sessions[next(iter(self._sessions))]
 
-    def released(self, session: str, token: int) -> None:
+    def forget_token(self, session: str, token: int) -> None:
         """Stop tracking a hold. Call this before sending its release."""
         with self._gate:
             holds = self._sessions.get(session, {})
             for request_id in [each for each, held in holds.items() if held.token == token]:
                 del holds[request_id]
 
-    def cancelled(self, session: str, request_id: int) -> None:
+    def forget_request(self, session: str, request_id: int) -> None:
         """Stop tracking the hold of a request. Call this before sending its cancellation."""
         with self._gate:
             self._sessions.get(session, {}).pop(request_id, None)
 
-    def ended(self, session: str) -> None:
+    def forget_session(self, session: str) -> None:
         """Stop tracking all holds of a session that is about to close or has ended."""
         with self._gate:
             self._sessions.pop(session, None)

@@ -52,7 +52,7 @@ class StoreTransport:
         self._clock = clock
         self._is_closed = False
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the store; raise `Unsuitable` if the store does not support it."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
@@ -77,27 +77,27 @@ class StoreTransport:
     async def _dispatch_request(self, request: Request) -> msgspec.Struct | dict[str, Any]:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
             return call.answer(
-                await self._execute(call.operation(request, _raise_session_required, LIMITS))
+                await self._run_operation(call.operation(request, _raise_session_required, LIMITS))
             )
         match request:
             case bodies.ReadLocksBody():
-                return await self._read(request)
+                return await self._read_locks(request)
             case bodies.ListClosedKeysBody():
                 return await self._list_closed_keys(request)
             case StatusBody():
-                return single_node_status(self._store.name, await self._store.time_ms())
+                return single_node_status(self._store.name, await self._store.read_clock_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _execute(self, operation: table.Operation) -> table.Outcome:
+    async def _run_operation(self, operation: table.Operation) -> table.Outcome:
         store = self._store
         match operation:
             case table.OpenSession(session, ttl_ms, owner):
                 left_ms = await store.open_session(session, ttl_ms, owner)
                 return table.SessionOpened(session, ttl_ms, left_ms, created=True)
             case table.RenewSession(session):
-                return table.Renewed(await store.renew(session))
+                return table.Renewed(await store.renew_session(session))
             case table.CloseSession(session):
-                return table.Closed(tuple(await store.close(session)))
+                return table.Closed(tuple(await store.close_session(session)))
             case table.Acquire():
                 granted = await store.acquire(self._build_store_acquire_request(operation))
                 return table.Granted(
@@ -116,13 +116,13 @@ class StoreTransport:
                 await store.release(session, token, outcome)
                 return table.Released(token)
             case table.Cancel(session, int(request_id)):
-                return table.Cancelled(await store.cancel(session, request_id))
+                return table.Cancelled(await store.cancel_acquire(session, request_id))
             case table.Cancel():
                 raise _invalid_request_id_error()
             case table.Complete():
                 return await self._complete_hold_with_result(operation)
             case Resolve():
-                return await self._resolve(operation)
+                return await self._resolve_closed_key(operation)
             case table.Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
@@ -131,15 +131,15 @@ class StoreTransport:
         store = self._require_result_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
         done = DoneResult(operation.result, operation.retain_ms)
-        remaining_ms = await store.complete(operation.session, operation.token, done, keys)
+        remaining_ms = await store.complete_hold(operation.session, operation.token, done, keys)
         return Completed(operation.token, remaining_ms)
 
-    async def _resolve(self, operation: Resolve) -> Resolved:
+    async def _resolve_closed_key(self, operation: Resolve) -> Resolved:
         store = self._require_result_store("there is nothing to resolve")
         done = None
         if isinstance(operation, ResolveDone):
             done = DoneResult(operation.result, operation.retain_ms)
-        is_resolved = await store.resolve(operation.key, operation.token, done)
+        is_resolved = await store.resolve_closed_key(operation.key, operation.token, done)
         if is_resolved:  # a store has no history that could keep the operator and the reason
             log.info(
                 "%s resolved the hold with token %d as %s: %s",
@@ -174,11 +174,11 @@ class StoreTransport:
             attempt=terms.attempt,
         )
 
-    async def _read(self, body: bodies.ReadLocksBody) -> dict[str, Any]:
+    async def _read_locks(self, body: bodies.ReadLocksBody) -> dict[str, Any]:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
         if isinstance(read, operations.SingleLockQuery):
-            return _lock_body(await self._store.read(read.key))
-        found = await self._store.locks(read.prefix, read.after, read.limit + 1)
+            return _lock_body(await self._store.read_lock(read.key))
+        found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
         return {
             "locks": [_lock_body(each) for each in page],
@@ -188,7 +188,7 @@ class StoreTransport:
     async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> dict[str, Any]:
         store = self._require_result_store("it has no closed keys to list")
         read = operations.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
-        found = await store.closures(read.prefix, read.by, read.after, read.limit + 1)
+        found = await store.list_closed_keys(read.prefix, read.by, read.after, read.limit + 1)
         page = found[: read.limit]
         return {
             "closed": [build_closed_key_view(each) for each in page],

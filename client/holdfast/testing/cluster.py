@@ -201,10 +201,10 @@ class Cluster:
         Raises:
             ValueError: The hold has already ended.
         """
-        hold = self._node.read(lambda machine: machine.state.holds.get(grant.token))
+        hold = self._node.query_table(lambda machine: machine.state.holds.get(grant.token))
         if hold is None:
             raise ValueError(f"cannot expire token {grant.token}: its hold has already ended")
-        self._node.expire(hold.session)
+        self._node.expire_session(hold.session)
 
     def pause(self, client: AsyncClient | Client) -> None:
         """Freeze a client like a suspended process: it sends nothing, receives nothing and runs no timers.
@@ -230,12 +230,12 @@ class Cluster:
         Args:
             client: A client of this cluster.
         """
-        self._link_state_of(client).cut()
+        self._link_state_of(client).start_partition()
 
     def heal(self) -> None:
         """End all network partitions. Dropped messages stay lost."""
         for link in self._link_states.values():
-            link.mend()
+            link.end_partition()
 
     def lose_reply(
         self, client: AsyncClient | Client | None = None, call: CallName = "acquire", times: int = 1
@@ -271,14 +271,14 @@ class Cluster:
         """Clear all faults: heal partitions, resume clients and cancel scheduled message losses."""
         self._losses.clear()
         for link in self._link_states.values():
-            link.mend()
+            link.end_partition()
             link.clock.go_on()
 
     # -- inspection
 
     def held(self) -> dict[str, int]:
         """Return the token of each held key; for a shared key, that of its first holder."""
-        locks, _ = self._node.read(lambda machine: machine.locks("", None, _HELD_KEYS_MAX))
+        locks, _ = self._node.query_table(lambda machine: machine.locks("", None, _HELD_KEYS_MAX))
         return {each.key: each.holders[0].token for each in locks if each.holders}
 
     def waiting(self, key: str) -> int:
@@ -290,7 +290,7 @@ class Cluster:
         Returns:
             The length of the key's queue.
         """
-        return len(self._node.read(lambda machine: machine.lock(key)).waiters)
+        return len(self._node.query_table(lambda machine: machine.lock(key)).waiters)
 
     # -- closing
 

@@ -58,18 +58,18 @@ class LinkState:
     """The scheduled message losses, shared by all clients of a cluster."""
     _watchers: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = field(default_factory=list)
 
-    def cut(self) -> None:
+    def start_partition(self) -> None:
         """Partition the client, dropping messages in both directions, including those in flight."""
         self.is_cut = True
         for loop, event in list(self._watchers):
             if not loop.is_closed():
                 loop.call_soon_threadsafe(event.set)
 
-    def mend(self) -> None:
+    def end_partition(self) -> None:
         """End the client's partition."""
         self.is_cut = False
 
-    def take_loss(self, request_type: type[Request]) -> LossDirection | None:
+    def consume_scheduled_loss(self, request_type: type[Request]) -> LossDirection | None:
         """Consume a scheduled loss for this request type, and return which direction to drop, or None."""
         for each in self.losses:
             if each.request_type is request_type and each.link in (None, self):
@@ -101,17 +101,17 @@ class FaultInjectingTransport:
         self._link = link
         self._in_flight: set[asyncio.Task[Response]] = set()
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Forward one request, unless a simulated fault drops the request or its response."""
         link = self._link
         give_up_at = link.clock.now() + seconds
         await link.clock.sleep_until(link.clock.now())  # blocks while paused
-        loss = link.take_loss(type(request))
+        loss = link.consume_scheduled_loss(type(request))
         if link.is_cut:
             return await simulate_timeout(endpoint, link, give_up_at)
         if loss == "request":
             raise NoResponse(f"{endpoint}: the request was lost")
-        execution = asyncio.create_task(self._inner.attempt(endpoint, request, seconds=seconds))
+        execution = asyncio.create_task(self._inner.send_once(endpoint, request, seconds=seconds))
         try:
             has_arrived = await link.wait_for_delivery(execution)
         except asyncio.CancelledError:

@@ -47,14 +47,14 @@ class CounterFile:
             try:
                 self.last: Final = next_fence(self._lock_and_read(), wall_ms) - 1
                 """The highest token that earlier processes may have issued."""
-                self.end: Final = self.reserve(self.last)
+                self.end: Final = self.reserve_tokens(self.last)
             except BaseException:
                 self.close()
                 raise
         except OSError as error:
             raise ValueError(f"{path} cannot be used: {error.strerror}") from error
 
-    def reserve(self, needed: int) -> int:
+    def reserve_tokens(self, needed: int) -> int:
         """Durably reserve a batch of tokens beyond `needed` and return the highest; may raise `OSError`."""
         reserved = needed + self._batch_size
         self._batch_size = min(2 * self._batch_size, TOKEN_BATCH_MAX)

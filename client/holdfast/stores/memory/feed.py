@@ -38,16 +38,18 @@ class MemoryFeed:
         self._prefixes = (prefix,)
         self._loop = asyncio.get_running_loop()
         self._has_new_events = asyncio.Event()
-        self._subscription = node.watch(self._on_new_events)
+        self._subscription = node.add_event_listener(self._on_new_events)
 
     async def read(self, seconds: float) -> list[Record]:
         """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
         while True:
             self._has_new_events.clear()
             try:
-                records = self._node.read(self._read_batch)
+                records = self._node.query_table(self._read_batch)
             except Dropped:
-                first_revision = self._node.read(lambda machine: machine.event_log.first_revision)
+                first_revision = self._node.query_table(
+                    lambda table: table.event_log.first_revision
+                )
                 detail = events_dropped_problem(first_revision).detail
                 raise NoLongerKept(detail, detail=detail, first_revision=first_revision) from None
             if records:
@@ -59,7 +61,7 @@ class MemoryFeed:
 
     def close(self) -> None:
         """Unsubscribe from the lock table's events."""
-        self._node.unwatch(self._subscription)
+        self._node.remove_event_listener(self._subscription)
 
     def _read_batch(self, machine: Machine) -> list[LogRecord]:
         return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
@@ -70,7 +72,7 @@ class MemoryFeed:
             self._loop.call_soon_threadsafe(self._has_new_events.set)
 
 
-class MemoryStream:
+class ExportStream:
     """A byte stream that yields the chunks of an in-process history export."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:

@@ -115,7 +115,7 @@ class MemoryNode:
         self._deadline_listeners: dict[object, Callable[[], object]] = {}
         self._alarm_ms = -1  # the earliest deadline known to the listeners, in table time
         self._watchers: dict[object, Callable[[], object]] = {}
-        self._apply(0)  # the table ignores the elapsed time of a term's first entry
+        self._apply_entry(0)  # the table ignores the elapsed time of a term's first entry
 
     # -- callers
 
@@ -127,7 +127,7 @@ class MemoryNode:
                 return Refused("session_expired", lost, ended="expired")
             return self._submit(operation)
 
-    async def wait(self, waiting: QueuedAcquire) -> Outcome:
+    async def wait_for_outcome(self, waiting: QueuedAcquire) -> Outcome:
         """Wait for the outcome of a queued acquire. Cancellation withdraws the acquire."""
         try:
             await waiting.future
@@ -138,19 +138,19 @@ class MemoryNode:
             raise AssertionError("a waiter was woken without an outcome")
         return waiting.outcome
 
-    def read(self, query: Callable[[Machine], T]) -> T:
+    def query_table(self, query: Callable[[Machine], T]) -> T:
         """Run a query on the lock table under the mutex. The query must not change the table or keep references into it."""
         with self._mutex:
             self._advance_time()
             return query(self._machine)
 
-    def raise_floor(self, floor: int) -> None:
+    def raise_token_floor(self, floor: int) -> None:
         """Make all future tokens greater than `floor`."""
         with self._mutex:
             state = self._machine.state
             state.last_token = max(state.last_token, floor)
 
-    def expire(self, session: str) -> None:
+    def expire_session(self, session: str) -> None:
         """Expire a session's lease immediately, for tests; raise `KeyError` if the session is not open."""
         with self._mutex:
             self._advance_time()
@@ -158,11 +158,11 @@ class MemoryNode:
             ending = state.sessions[session]
             ending.deadline_ms = state.cluster_time_ms
             state.deadlines.schedule_session_expiry(ending)
-            self._apply(0)
+            self._apply_entry(0)
 
     # -- listeners
 
-    def watch(self, callback: Callable[[], object]) -> object:
+    def add_event_listener(self, callback: Callable[[], object]) -> object:
         """Register a callback for new events and return a handle for `unwatch`.
 
         The callback runs on any thread, with the table locked.
@@ -172,7 +172,7 @@ class MemoryNode:
             self._watchers[handle] = callback
             return handle
 
-    def unwatch(self, handle: object) -> None:
+    def remove_event_listener(self, handle: object) -> None:
         """Remove an event callback by its handle."""
         with self._mutex:
             self._watchers.pop(handle, None)
@@ -216,7 +216,7 @@ class MemoryNode:
             self._tokens.end = self._tokens.more(needed)
         self._sequence = sequence = self._sequence + 1
         self._advance_time()
-        outcome = self._apply(0, operation)
+        outcome = self._apply_entry(0, operation)
         if outcome is None:
             raise AssertionError("the lock table returned no outcome for a submitted operation")
         if type(outcome) is not Queued:
@@ -224,7 +224,7 @@ class MemoryNode:
         waiting = self._waiting[sequence] = QueuedAcquire(sequence, operation)
         return waiting
 
-    def _apply(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
+    def _apply_entry(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""
         machine, sequence = self._machine, self._sequence
         operations = () if operation is None else ((Origin(NODE_NAME, BOOT, sequence), operation),)
@@ -262,7 +262,7 @@ class MemoryNode:
                 return
             # Skip to the millisecond of the next expiry; nothing happens before it.
             state.cluster_time_ms += until_due_ms - 1
-            self._apply(1)
+            self._apply_entry(1)
             left_ms -= until_due_ms
 
     def _next_deadline_ms(self) -> int | None:

@@ -38,10 +38,10 @@ _tables: dict[str, MemoryTable] = {}
 _tables_mutex = threading.Lock()
 
 
-def open_memory(address: StoreAddress, clock: Clock) -> MemoryTransport:
+def open_memory_transport(address: StoreAddress, clock: Clock) -> MemoryTransport:
     """Return a transport to the lock table at a `memory://` address; raise `ValueError` if its file is unusable."""
     node = get_memory_node(address.url)
-    node.raise_floor(address.fence_floor)
+    node.raise_token_floor(address.fence_floor)
     return MemoryTransport(node, clock)
 
 
@@ -60,7 +60,7 @@ def get_memory_node(url: str) -> MemoryNode:
 def _create_node(file: CounterFile | None) -> MemoryNode:
     if file is None:
         return MemoryNode(BootClock(), wall_ms=_wall_ms)
-    tokens = TokenRange(file.last, file.end, file.reserve)
+    tokens = TokenRange(file.last, file.end, file.reserve_tokens)
     return MemoryNode(
         BootClock(),
         wall_ms=_wall_ms,

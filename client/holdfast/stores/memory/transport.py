@@ -31,7 +31,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.watching import events_dropped_problem, validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
-from holdfast.stores.memory.feed import MemoryFeed, MemoryStream
+from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
 from holdfast.stores.transport import problem_response, single_node_status
 from holdfast.wire import Code
@@ -58,7 +58,7 @@ class MemoryTransport:
         self._expiry_timer = ExpiryTimer(node)
         self._is_closed = False
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the lock table and return its response."""
         self._check_open()
         sent_at = self._clock.now()
@@ -84,14 +84,14 @@ class MemoryTransport:
         )
         return MemoryFeed(self._node, self._expiry_timer, prefix, begin)
 
-    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> MemoryStream:
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ExportStream:
         """Start exporting the table's event log after a revision."""
-        return MemoryStream(self._read_table(endpoint, partial(_export_event_log, after=after)))
+        return ExportStream(self._read_table(endpoint, partial(_export_event_log, after=after)))
 
     def _read_table(self, endpoint: str, query: Callable[[Machine], T]) -> T:
         self._check_open()
         try:
-            return self._node.read(query)
+            return self._node.query_table(query)
         except Problem as problem:
             raise error_from_response(
                 problem_response(problem, self._clock.now(), endpoint)
@@ -117,7 +117,7 @@ class MemoryTransport:
         if isinstance(outcome, QueuedAcquire):
             async with self._clock.timeout(seconds):
                 with self._expiry_timer:
-                    outcome = await node.wait(outcome)
+                    outcome = await node.wait_for_outcome(outcome)
         if isinstance(outcome, call.success):
             return call.answer(outcome)
         raise problem_for_outcome(outcome, session_ref)
@@ -126,15 +126,15 @@ class MemoryTransport:
         """Execute a read-only request; may raise `Problem`."""
         if isinstance(request, bodies.HistoryBody):
             return await self._read_history(request)
-        return self._node.read(partial(_query_table, request))
+        return self._node.query_table(partial(_query_table, request))
 
     async def _read_history(self, body: bodies.HistoryBody) -> HistoryPage:
         read = operations.parse_history_request(body, wire.LIST_LIMIT_MAX)
         search = HistorySearch(read)
-        while not self._node.read(lambda machine: search.step(machine.event_log)):  # noqa: ASYNC110
+        while not self._node.query_table(lambda table: search.scan_blocks(table.event_log)):  # noqa: ASYNC110
             await asyncio.sleep(0)  # let other tasks run between search steps
         records = [build_event_view(each) for each in search.found]
-        first, last = self._node.read(
+        first, last = self._node.query_table(
             lambda machine: (machine.event_log.first_revision, machine.event_log.last_revision)
         )
         return HistoryPage(read.key, records, search.following, first, last)

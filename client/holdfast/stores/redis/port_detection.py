@@ -19,7 +19,7 @@ async def detect_holdfast_version(url: str) -> str | None:
     """Return the Holdfast version at a Redis URL, or None for a real Redis. Raise `ConnectionError` if unreachable."""
     pool = create_pool(url)
     try:
-        return await _version(pool)
+        return await _query_holdfast_version(pool)
     except (CommandRejected, RedisError, OSError) as error:
         raise ConnectionError(str(error)) from error
     finally:
@@ -29,12 +29,12 @@ async def detect_holdfast_version(url: str) -> str | None:
 async def is_holdfast_redis_port(pool: ConnectionPool) -> bool:
     """Return whether the server responds as the Redis-compatible port of a Holdfast node."""
     try:
-        return await _version(pool) is not None
+        return await _query_holdfast_version(pool) is not None
     except (CommandRejected, RedisError, OSError):
         return False
 
 
-async def _version(pool: ConnectionPool) -> str | None:
+async def _query_holdfast_version(pool: ConnectionPool) -> str | None:
     connection = await get_connection(pool)
     try:
         await connection.send_command("INFO", "server")

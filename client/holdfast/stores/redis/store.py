@@ -131,7 +131,7 @@ class RedisStore:
         """
         check_server, self._has_checked_server = not self._has_checked_server, True
         try:
-            found = await self._call("open", session, ttl_ms, owner or "", int(check_server))
+            found = await self._run_lua("open", session, ttl_ms, owner or "", int(check_server))
         except NoResponse as error:
             # A Holdfast node's Redis port cannot run these scripts.
             if await is_holdfast_redis_port(self._pool):
@@ -148,25 +148,25 @@ class RedisStore:
             )
         return int(found["left"])
 
-    async def renew(self, session: str) -> int:
+    async def renew_session(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
         tokens = list(self._granted.keys_by_token(session))
         missing: list[int] = []
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
-            found = await self._call("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
+            found = await self._run_lua("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
             missing += map(int, found["missing"])
         if lost := self._granted.filter_unreleased_tokens(session, missing):
-            self._granted.ended(session)
+            self._granted.forget_session(session)
             log.warning(
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
             raise base.session_gone_refusal("expired")
         return int(found["left"])
 
-    async def close(self, session: str) -> list[int]:
+    async def close_session(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
-        self._granted.ended(session)
-        return [int(each) for each in (await self._call("close", session))["released"]]
+        self._granted.forget_session(session)
+        return [int(each) for each in (await self._run_lua("close", session))["released"]]
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
@@ -176,7 +176,7 @@ class RedisStore:
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             nonlocal number, ends_at
             try:
-                found = await self._call(
+                found = await self._run_lua(
                     "acquire",
                     request.session,
                     request.request_id,
@@ -221,28 +221,29 @@ class RedisStore:
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         """Release a hold, recording the outcome of its work if given."""
-        self._granted.released(session, token)
-        await self._call("release", session, token, outcome or "")
+        self._granted.forget_token(session, token)
+        await self._run_lua("release", session, token, outcome or "")
 
-    async def cancel(self, session: str, request_id: int) -> int | None:
+    async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
-        self._granted.cancelled(session, request_id)
-        released = (await self._call("cancel", session, request_id)).get("released")
+        self._granted.forget_request(session, request_id)
+        released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 
-    async def read(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockView:
         """Return the holder and waiters of one key."""
-        return _parse_lock_view(await self._call("read", key))
+        return _parse_lock_view(await self._run_lua("read", key))
 
-    async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
         return [
-            _parse_lock_view(each) for each in await self._call("list", prefix, after or "", limit)
+            _parse_lock_view(each)
+            for each in await self._run_lua("list", prefix, after or "", limit)
         ]
 
-    async def time_ms(self) -> int:
+    async def read_clock_ms(self) -> int:
         """Return the Redis server's clock in Unix milliseconds."""
-        return int((await self._call("time"))["now"])
+        return int((await self._run_lua("time"))["now"])
 
     async def aclose(self) -> None:
         """Stop the subscriber, wait briefly for in-flight calls, and close all connections."""
@@ -258,20 +259,20 @@ class RedisStore:
                     await self._connection_slots.acquire()
         await self._pool.disconnect()
 
-    async def _call(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
+    async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""
         try:
-            found = await self._run(script, arguments)
+            found = await self._run_on_pooled_connection(script, arguments)
         except CommandRejected as error:
             if error.code == "READONLY" and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
-                return await self._call(script, *arguments, is_repeat=True)
+                return await self._run_lua(script, *arguments, is_repeat=True)
             raise self._refusal_from_rejection(error) from error
         if isinstance(found, dict) and "code" in found:
             raise _parse_refusal(found)
         return found
 
-    async def _run(self, script: str, arguments: tuple[object, ...]) -> Any:
+    async def _run_on_pooled_connection(self, script: str, arguments: tuple[object, ...]) -> Any:
         async with self._connection_slots:
             if self._is_closed:
                 raise ClientClosed("the client was closed")

@@ -14,11 +14,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.results.locks import Previous
-from holdfast.stores.base import Refusal, not_held
+from holdfast.stores.base import Refusal, not_held_refusal
 from holdfast.stores.sql import key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
-from holdfast.stores.sql.session_calls import check_alive, read_session
+from holdfast.stores.sql.session_calls import read_session, require_live_session
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
 from holdfast.wire import Code
 
@@ -45,10 +45,10 @@ def release_hold(
             return
     elif end_hold(connection, session, token, outcome):
         return
-    check_alive(read_session(connection, session))
+    require_live_session(read_session(connection, session))
     ended = outcomes.read_hold_end_reason(connection, session, token)
     if ended != "released":
-        raise not_held(ended)
+        raise not_held_refusal(ended)
 
 
 def end_hold(connection: Connection, session: str, token: int, outcome: str) -> bool:
@@ -56,7 +56,7 @@ def end_hold(connection: Connection, session: str, token: int, outcome: str) -> 
     keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
         return False
-    check_alive(read_session(connection, session))
+    require_live_session(read_session(connection, session))
     attempt = _find_attempt(connection, keys, token)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
@@ -85,7 +85,7 @@ def complete_hold(
         return _replay_completion(connection, session, token, done)
     holder = read_session(connection, session)
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
-        raise not_held("expired")
+        raise not_held_refusal("expired")
     attempt = _find_attempt(connection, keys, token)
     allowed = keys if attempt is None else [attempt.key]
     closed = named or allowed
@@ -109,7 +109,7 @@ def complete_hold(
     outcomes.mark_completed(connection, session, token)
     notify_all_waiters(connection, closed)
     notify_first_waiters(connection, [key for key in keys if key not in closed])
-    records.delete_expired(connection, holder.now, SWEPT_PER_RECORD * len(closed))
+    records.delete_expired_results(connection, holder.now, SWEPT_PER_RECORD * len(closed))
     return done.retain_ms
 
 
@@ -181,4 +181,4 @@ def _replay_completion(connection: Connection, session: str, token: int, done: D
     holder = read_session(connection, session)
     if ended is not None and holder is not None:
         ended = holder.ended or ended
-    raise not_held(ended)
+    raise not_held_refusal(ended)

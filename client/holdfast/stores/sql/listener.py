@@ -24,7 +24,7 @@ RECONNECT_SECONDS: Final = 1.0
 """The delay between attempts to open the LISTEN connection. Waiters poll in the meantime."""
 
 
-class Listener:
+class NotificationListener:
     """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
 
     def __init__(self, arguments: dict[str, Any], wakes: WaiterWakeups, clock: Clock) -> None:
@@ -36,7 +36,7 @@ class Listener:
         self._connect_attempted = asyncio.Event()
         self._is_listening = False
 
-    async def ready(self) -> bool:
+    async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
         if self._task is None:
             self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")

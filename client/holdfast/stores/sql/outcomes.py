@@ -15,7 +15,7 @@ from holdfast.results.locks import Previous
 from holdfast.stores import base
 from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.schema import locks, requests, sessions
-from holdfast.stores.sql.session_calls import check_alive
+from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
 from holdfast.wire import Code
 
@@ -40,7 +40,7 @@ _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="don
 def read_live_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
     names = {"a_session": session, "a_request": request_id}
-    return check_alive(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
+    return require_live_session(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
 
 
 def replay_outcome(
@@ -54,14 +54,14 @@ def replay_outcome(
     if known.state == "waiting":
         return None
     if known.state == "done":
-        raise base.not_held("completed")
+        raise base.not_held_refusal("completed")
     if known.state != "granted":  # acknowledged and deleted concurrently
         raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
     lasting = select(locks.c.key).where(
         locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
     )
     if connection.execute(lasting).first() is None:
-        raise base.not_held("released")
+        raise base.not_held_refusal("released")
     outcome = json.loads(known.outcome)
     return Granted(
         token=int(known.token),

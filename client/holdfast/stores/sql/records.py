@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, bindparam, delete, or_, select, update
 
-from holdfast.stores.base import closed_key_refusal, payload_mismatch
+from holdfast.stores.base import closed_key_refusal, payload_mismatch_refusal
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.schema import locks, now_ms, records, sessions
 from holdfast.stores.sql.statements import insert_into, session_is_alive
@@ -120,7 +120,7 @@ def acquire_refusal_from_record(
             continue
         if request.attempt is not None and key == request.attempt.key:
             if record.digest not in (None, request.attempt.digest):
-                return payload_mismatch()
+                return payload_mismatch_refusal()
             if request.attempt.recover and record.expires_ms is None:
                 continue
         if record.token not in held:
@@ -148,7 +148,7 @@ def undo_attempt(connection: Connection, attempt: Row[Any]) -> None:
         connection.execute(restored.where(records.c.key == attempt.key))
 
 
-def delete_expired(connection: Connection, now: int, count: int) -> None:
+def delete_expired_results(connection: Connection, now: int, count: int) -> None:
     """Delete up to `count` done records that expired by `now`, without waiting for locked ones.
 
     The time is a parameter because PostgreSQL uses no index for a comparison with its running clock.

@@ -35,7 +35,7 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
         **row, deadline_ms=now_ms() + ttl_ms
     )
     connection.execute(statement.on_conflict_do_nothing())
-    found = check_alive(read_session(connection, session))
+    found = require_live_session(read_session(connection, session))
     if found.ttl_ms != ttl_ms:
         raise Refusal(
             Code.CONFLICT, f"the session is already open with ttl_ms={found.ttl_ms}", field="ttl_ms"
@@ -119,7 +119,7 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
     return connection.execute(SELECT_SESSIONS, {"some_sessions": [session]}).first()
 
 
-def check_alive(session: Row[Any] | None) -> Row[Any]:
+def require_live_session(session: Row[Any] | None) -> Row[Any]:
     """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
     if session is None:
         raise session_gone_refusal(None)

@@ -132,7 +132,7 @@ class SqlStore:
         await self._renewals.run(self._delete_obsolete_rows)
         return left_ms
 
-    async def renew(self, session: str) -> int:
+    async def renew_session(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
 
         def work(connection: Connection) -> int | None:
@@ -151,25 +151,25 @@ class SqlStore:
                 log.warning("%s has lost a lock that it had granted", self._shown)
                 raise base.session_gone_refusal("expired")
         except Refusal:
-            self._granted.ended(session)
+            self._granted.forget_session(session)
             raise
         return left_ms
 
-    async def close(self, session: str) -> list[int]:
+    async def close_session(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
-        self._granted.ended(session)
-        return await self._run(session_calls.close_session, session)
+        self._granted.forget_session(session)
+        return await self._write_txn(session_calls.close_session, session)
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             if not first:
-                waits = await self._read(transactions.queue_state_if_still_blocked, request)
+                waits = await self._read_txn(transactions.queue_state_if_still_blocked, request)
                 if waits is not None:
                     return waits
             try:
-                outcome = await self._run(transactions.acquire, request, first)
+                outcome = await self._write_txn(transactions.acquire, request, first)
             except _DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -186,10 +186,10 @@ class SqlStore:
 
     async def release(self, session: str, token: int, outcome: str | None = None) -> None:
         """Release a hold, recording the outcome of its work if given."""
-        self._granted.released(session, token)
-        await self._run(endings.release_hold, session, token, outcome)
+        self._granted.forget_token(session, token)
+        await self._write_txn(endings.release_hold, session, token, outcome)
 
-    async def complete(
+    async def complete_hold(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold, store its result, and return the remaining retention in milliseconds."""
@@ -197,40 +197,40 @@ class SqlStore:
         if self._clock.now() - self._swept_at >= sweeping.SWEEP_EVERY_MS / MS_PER_SECOND:
             self._swept_at = self._clock.now()
             self._work.submit(self._delete_obsolete_rows)
-        self._granted.released(session, token)
-        return await self._run(endings.complete_hold, session, token, done, keys)
+        self._granted.forget_token(session, token)
+        return await self._write_txn(endings.complete_hold, session, token, done, keys)
 
-    async def resolve(self, key: str, token: int, done: DoneResult | None) -> bool:
+    async def resolve_closed_key(self, key: str, token: int, done: DoneResult | None) -> bool:
         """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
-        return await self._run(endings.resolve_closed_key, key, token, done)
+        return await self._write_txn(endings.resolve_closed_key, key, token, done)
 
-    async def closures(
+    async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` done or in-doubt keys, sorted by key."""
-        return await self._read(records.list_closed_keys, prefix, by, after, limit)
+        return await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
 
-    async def cancel(self, session: str, request_id: int) -> int | None:
+    async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
-        self._granted.cancelled(session, request_id)
-        return await self._run(transactions.cancel, session, request_id)
+        self._granted.forget_request(session, request_id)
+        return await self._write_txn(transactions.cancel_acquire, session, request_id)
 
-    async def read(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockView:
         """Return the holder, waiters and closure of one key."""
-        return (await self._read(reads.read_lock_views, [key]))[0]
+        return (await self._read_txn(reads.read_lock_views, [key]))[0]
 
-    async def locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
 
         def read_page(connection: Connection) -> list[LockView]:
             keys = reads.keys_in_use(connection, prefix, after, limit)
             return reads.read_lock_views(connection, keys) if keys else []
 
-        return await self._read(read_page)
+        return await self._read_txn(read_page)
 
-    async def time_ms(self) -> int:
+    async def read_clock_ms(self) -> int:
         """Return the database's clock in Unix milliseconds."""
-        return await self._read(reads.read_clock_ms)
+        return await self._read_txn(reads.read_clock_ms)
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
@@ -247,7 +247,7 @@ class SqlStore:
                 await ended.wait()
 
     async def _ensure_listening(self) -> bool:
-        return self._listener is not None and await self._listener.ready()
+        return self._listener is not None and await self._listener.ensure_listening()
 
     def _on_pool_closed(self) -> None:
         with self._pools:
@@ -258,10 +258,10 @@ class SqlStore:
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()
 
-    async def _run(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+    async def _write_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
         return await self._work.run(partial(self._transact, work, *args))
 
-    async def _read(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+    async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
         return await self._work.run(partial(self._transact, work, *args, read_only=True))
 
     # -- connections
@@ -305,14 +305,16 @@ class SqlStore:
             except _SchemaNotChecked as unchecked:
                 with self._preparing:
                     if self._database_id != unchecked.database_id:
-                        self._database_id = self._run_transaction_once(self._prepare, prepares=True)
+                        self._database_id = self._run_transaction_once(
+                            self._prepare_database, prepares=True
+                        )
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
         )
 
-    def _prepare(self, connection: Connection) -> object:
+    def _prepare_database(self, connection: Connection) -> object:
         """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
         database_id = self._identify_database(connection)
         schema.prepare_database(
@@ -385,14 +387,14 @@ def _create_listener(
     """Create a notification listener with the engine's settings, at `direct` if given, or None without psycopg."""
     if engine.driver != "psycopg":
         return None
-    from holdfast.stores.sql.listener import Listener
+    from holdfast.stores.sql.listener import NotificationListener
 
     arguments = {**engine.dialect.create_connect_args(engine.url)[1], **given}
     if direct is not None:
         arguments["host"] = direct.host
         arguments["port"] = direct.port or arguments.get("port")
         arguments["dbname"] = direct.database or arguments.get("dbname")
-    return Listener(arguments, wakes, clock)
+    return NotificationListener(arguments, wakes, clock)
 
 
 def _is_transient(error: DBAPIError) -> bool:

@@ -9,7 +9,7 @@ from sqlalchemy import delete, func, or_, select, update
 from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.sql.migration import can_use_records_table
 from holdfast.stores.sql.reads import read_clock_ms
-from holdfast.stores.sql.records import delete_expired
+from holdfast.stores.sql.records import delete_expired_results
 from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
 from holdfast.stores.sql.statements import session_is_alive
 
@@ -54,7 +54,7 @@ def delete_expired_rows_if_due(connection: Connection) -> None:
         .with_for_update(skip_locked=True)
     )
     if can_use_records_table(connection):
-        delete_expired(connection, read_clock_ms(connection), RECORDS_PER_SWEEP)
+        delete_expired_results(connection, read_clock_ms(connection), RECORDS_PER_SWEEP)
         # The row of a key in doubt tells the operator how the attempt ended.
         attempts = select(1).where(records.c.key == locks.c.key, records.c.expires_ms.is_(None))
         forgotten = forgotten.where(~attempts.exists())

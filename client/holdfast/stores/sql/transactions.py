@@ -86,16 +86,18 @@ def acquire(
     found = records.read_records(connection, request.keys)
     refusal = records.acquire_refusal_from_record(request, found, [each.token for each in holders])
     if refusal is not None:
-        return _refuse(connection, request, number, refusal)
+        return _save_refusal(connection, request, number, refusal)
     ahead = _count_waiters_ahead(connection, request.keys, number)
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
-        return _grant(
+        return _grant_acquire(
             connection, request, owner, number, free, found, known.deadline_ms - known.now
         )
     queue_length = _longest_queue_length(ahead)
     if number is None and request.wait_ms == 0:
-        return _refuse(connection, request, None, base.key_held_refusal(holders, queue_length))
+        return _save_refusal(
+            connection, request, None, base.key_held_refusal(holders, queue_length)
+        )
     ends = [each.remaining_ms for each in holders] + [int(each.left_ms) for each in ahead]
     blocked_ms = max(0, min(ends))  # until the first holder or earlier waiter expires
     if number is None:
@@ -156,7 +158,7 @@ def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
     return max((int(each.waiters) for each in ahead), default=0)
 
 
-def _grant(
+def _grant_acquire(
     connection: Connection,
     request: StoreAcquireRequest,
     owner: str | None,
@@ -181,7 +183,7 @@ def _grant(
     return granted
 
 
-def _refuse(
+def _save_refusal(
     connection: Connection, request: StoreAcquireRequest, number: int | None, refusal: Refusal
 ) -> Refusal:
     """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
@@ -241,7 +243,7 @@ def _extend_or_time_out_wait(
     ).scalar()
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
-    return _refuse(connection, request, waits.number, base.wait_timeout_refusal())
+    return _save_refusal(connection, request, waits.number, base.wait_timeout_refusal())
 
 
 def _next_counter_value(connection: Connection, name: str) -> int:
@@ -252,7 +254,7 @@ def _next_counter_value(connection: Connection, name: str) -> int:
 # -- cancel
 
 
-def cancel(connection: Connection, session: str, request_id: int) -> int | None:
+def cancel_acquire(connection: Connection, session: str, request_id: int) -> int | None:
     """Cancel an acquire, and return the token if a hold was released.
 
     The request is re-read after its keys are locked, because another transaction may be granting it.
