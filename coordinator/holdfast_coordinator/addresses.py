@@ -39,7 +39,7 @@ class ConfigAddressBook:
         """The version number of the address configuration in use."""
         return self._config.epoch
 
-    def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
+    def reload_addresses(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
         """Reload cluster.yml and return the changed peer addresses, or raise `AdminRefused`."""
         try:
             new = load(self._config.file, self._environ)

@@ -88,7 +88,7 @@ def restore(
     _require_newer_incarnation(path, config, machine)
     table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
     _check_backup_invariants(path, machine)
-    return _seed_directories(config, nodes, data_dir, machine, header.info.index, header.info.term)
+    return _write_data_dirs(config, nodes, data_dir, machine, header.info.index, header.info.term)
 
 
 def restore_without_backup(
@@ -102,10 +102,10 @@ def restore_without_backup(
         )
     machine = table.Machine(config.machine_limits)
     table.begin_incarnation(machine, config.incarnation, keep_holds=False)
-    return _seed_directories(config, nodes, data_dir, machine, 1, 1)
+    return _write_data_dirs(config, nodes, data_dir, machine, 1, 1)
 
 
-def _seed_directories(
+def _write_data_dirs(
     config: ClusterConfig,
     nodes: tuple[str, ...],
     data_dir: Path | None,

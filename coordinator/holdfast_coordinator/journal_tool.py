@@ -26,7 +26,7 @@ class CorruptJournalError(ValueError):
     """The journal is unreadable; the message is the error that a node would report at start-up."""
 
 
-def verify(path: Path) -> dict[str, Any]:
+def verify_journal(path: Path) -> dict[str, Any]:
     """Verify the journal in the data directory `path` and return a summary, or raise `CorruptJournalError`."""
     try:
         found = read_verified_journal(path)
@@ -40,7 +40,9 @@ def verify(path: Path) -> dict[str, Any]:
     return fields | {"entries": len(found.entries), "unreadable_entries": unreadable}
 
 
-def dump(path: Path, first: int | None = None, last: int | None = None) -> Iterator[dict[str, Any]]:
+def iter_log_entries(
+    path: Path, first: int | None = None, last: int | None = None
+) -> Iterator[dict[str, Any]]:
     """Yield the decoded log entries from index `first` to `last`, inclusive.
 
     Raises `CorruptJournalError` before the first entry if the journal is unreadable.

@@ -50,7 +50,7 @@ def resolve_log_format(environ: Mapping[str, str], configured: Format) -> Format
     raise ValueError(f"{ENV_FORMAT} is {override!r}; it may be auto, json or console")
 
 
-def configure(settings: LogSettings, node: str, stream: TextIO | None = None) -> None:
+def configure_logging(settings: LogSettings, node: str, stream: TextIO | None = None) -> None:
     """Send all logging to `stream` (default: standard error), tagged with the node's name.
 
     Call it once per node process.

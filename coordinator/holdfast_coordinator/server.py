@@ -66,7 +66,7 @@ def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
     standard error. With `bootstrap`, a new data directory forms a new cluster with its peers instead of waiting to be
     admitted.
     """
-    logs.configure(config.log, node)
+    logs.configure_logging(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
     GcTuner().install()
     with asyncio.Runner(loop_factory=_uvloop_factory_if_installed()) as runner:
@@ -103,7 +103,7 @@ async def _serve(
         )
         await node.start()
         signs = HealthCollector(config, name, stalls=lambda: engine.stats.stalls)
-        node.vitals = signs.read
+        node.vitals = signs.collect
         engine.stats.fsync_observer = signs.wrap_sync_observer(metrics.observe_fsync)
         engine.stats.snapshots.observer = metrics.observe_snapshot
         http = await start_http(
@@ -127,15 +127,17 @@ async def _serve(
         why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
     log.info("serving", node=name, http=str(address), data_dir=str(config.node(name).data_dir))
-    manager.ready(lambda: is_node_making_progress(node, engine), lambda: format_status_line(node))
+    manager.notify_ready(
+        lambda: is_node_making_progress(node, engine), lambda: format_status_line(node)
+    )
     readiness = ReadinessLog(node)
     readiness.start()
     await asyncio.wait((stop, engine.failed), return_when=asyncio.FIRST_COMPLETED)
     readiness.stop()
-    manager.stopping()
+    manager.notify_stopping()
     if not engine.failed.done():
         # This node keeps serving clients as a follower until its listeners close.
-        handed_over = await engine.leave_leadership(LEADERSHIP_TRANSFER_SECONDS)
+        handed_over = await engine.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
         log.info("stopping", node=name, reason=stop.result(), leads_no_more=handed_over)
     reason = engine.failed.exception() if engine.failed.done() else None
     if reason is not None:
@@ -196,7 +198,7 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         node=name,
         cluster=config.cluster_id,
         secret=secret,
-        members=config.members,
+        members=config.raft_addresses,
         http={member.name: config.http_url(member) for member in config.nodes},
         epoch=config.epoch,
         data_dir=config.node(name).data_dir,

@@ -33,7 +33,7 @@ def load_server_context(files: HttpsCertificateFiles) -> ssl.SSLContext:
     certificates.add_ca(
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "certificate", files.certificate, text
     )
-    certificates.load_chain(context, files.certificate, files.key)
+    certificates.load_cert_and_key(context, files.certificate, files.key)
     _verify_hostnames(files, text)
     return context
 
@@ -80,7 +80,7 @@ def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]
     The test client trusts exactly this certificate, so validity dates and key usage are checked, but not the signature.
     """
     acceptor_context, dialer_context = (ssl.SSLContext(side) for side in certificates.TLS_PROTOCOLS)
-    certificates.load_chain(acceptor_context, files.certificate, files.key)
+    certificates.load_cert_and_key(acceptor_context, files.certificate, files.key)
     dialer_context.check_hostname = False
     dialer_context.verify_mode = ssl.CERT_REQUIRED
     dialer_context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN

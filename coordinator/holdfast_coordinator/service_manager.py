@@ -51,13 +51,13 @@ class SystemdNotifier:
         watched = address is not None and meant and microseconds.isdigit() and int(microseconds) > 0
         return cls(address, int(microseconds) / 1e6 if watched else None)
 
-    def ready(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
+    def notify_ready(self, is_alive: Callable[[], bool], status: Callable[[], str]) -> None:
         """Notify systemd that the node is ready, and start sending watchdog pings and status changes."""
         self._status = _truncate_to_single_line(status())
         self._send(f"READY=1\nSTATUS={self._status}")
         self._send_heartbeats(is_alive, status)
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Notify systemd that the node is shutting down, and stop the watchdog pings."""
         if self._timer is not None:
             self._timer.cancel()

@@ -30,7 +30,7 @@ class Books(Protocol):
     ) -> None:
         """Book a charge or refund. `before_write` is called at the last moment before the transaction."""
 
-    def movements(self) -> list[Message]:
+    def charges_and_refunds(self) -> list[Message]:
         """Return every booked charge and refund."""
 
     def is_balanced(self) -> bool:
@@ -66,7 +66,7 @@ class FencedBooks:
             exist_ok=exist_ok,
         )
 
-    def movements(self) -> list[Message]:
+    def charges_and_refunds(self) -> list[Message]:
         """Return every charge and refund in the ledger."""
         return [
             Message(
@@ -126,7 +126,7 @@ class NaiveBooks:
             before_write()
             self._execute("INSERT INTO bookings VALUES (?, ?, ?, ?, ?, ?)", *astuple(row))
 
-    def movements(self) -> list[Message]:
+    def charges_and_refunds(self) -> list[Message]:
         """Return every charge and refund in the table."""
         return self._execute("SELECT * FROM bookings")
 

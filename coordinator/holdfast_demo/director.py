@@ -23,7 +23,7 @@ from holdfast.errors import HoldfastError
 from holdfast_coordinator.local_cluster import LocalClusterError
 from holdfast_demo import link
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, FaultSchedule, Step
-from holdfast_demo.link import DeliveryReport, Outcome
+from holdfast_demo.link import DeliveryOutcome, DeliveryReport
 from holdfast_demo.message_queue import Delivery, MessageQueue
 from holdfast_demo.message_store import Message, Order
 from holdfast_demo.provider import TEST_CUSTOMERS
@@ -210,7 +210,7 @@ class DemoDirector:
                     gate.cancel()
             except* link.LinkClosed:
                 self._handle_worker_exit(worker)
-            await worker.finish()
+            await worker.wait_or_kill()
             del self._workers[name]
 
     async def _deliver_messages(self, worker: WorkerProcess) -> None:
@@ -234,7 +234,7 @@ class DemoDirector:
     async def _wait_for_next_delivery(self, name: str) -> Delivery | None:
         while not self._ended:
             now = self._now()
-            delivery = self._queue.take(name, now)
+            delivery = self._queue.take_next_delivery(name, now)
             if delivery is not None:
                 self._deliveries[delivery.number] = delivery
                 self.state.redelivered = self._queue.redelivered
@@ -251,11 +251,11 @@ class DemoDirector:
         """Acknowledge, dead-letter or requeue a delivery."""
         order = self._deliveries.pop(report.delivery).message.order
         state, now = self.state, self._now()
-        state.already_done += report.outcome is Outcome.ALREADY_DONE
-        state.conflicting += report.outcome is Outcome.MISMATCH
-        if report.outcome is Outcome.LOOKUP_FAILED:
+        state.already_done += report.outcome is DeliveryOutcome.ALREADY_DONE
+        state.conflicting += report.outcome is DeliveryOutcome.MISMATCH
+        if report.outcome is DeliveryOutcome.LOOKUP_FAILED:
             self._lookup_failures[order] += 1
-        if report.outcome in (Outcome.DONE, Outcome.ALREADY_DONE):
+        if report.outcome in (DeliveryOutcome.DONE, DeliveryOutcome.ALREADY_DONE):
             if order in self._done[order.action]:
                 state.duplicates += 1
             else:
@@ -264,22 +264,22 @@ class DemoDirector:
                 state.workers[name].captured += 1
             self._queue.ack(report.delivery, now)
         elif self._is_permanent_failure(order, report.outcome):
-            state.rejected += self._queue.reject(report.delivery, now, report.detail)
+            state.rejected += self._queue.dead_letter(report.delivery, now, report.detail)
         else:
             self._last_failure = report.detail
-            self._queue.nack(report.delivery, now, RETRY_DELAY_SECONDS)
+            self._queue.requeue_with_delay(report.delivery, now, RETRY_DELAY_SECONDS)
         if self._queue.settled > state.settled:
             state.settled, self._last_progress = self._queue.settled, now
         self._notify_queue_changed()
 
-    def _is_permanent_failure(self, order: Order, outcome: Outcome) -> bool:
+    def _is_permanent_failure(self, order: Order, outcome: DeliveryOutcome) -> bool:
         """Return whether it is useless to deliver a failed message again."""
-        if outcome is Outcome.NOT_COLLECTED:
+        if outcome is DeliveryOutcome.NOT_COLLECTED:
             collect = Order(order.payment, "collect")
             return collect not in self._done["collect"] and not self._queue.count_unsettled(collect)
-        if outcome is Outcome.LOOKUP_FAILED:
+        if outcome is DeliveryOutcome.LOOKUP_FAILED:
             return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
-        return outcome in (Outcome.DECLINED, Outcome.MISMATCH)
+        return outcome in (DeliveryOutcome.DECLINED, DeliveryOutcome.MISMATCH)
 
     def _handle_worker_exit(self, worker: WorkerProcess) -> None:
         name = worker.name
@@ -311,7 +311,7 @@ class DemoDirector:
                 elif step is Step.IN_WRITE:
                     await self._allow_or_freeze_write(worker, delivery)
                 else:
-                    self._record_step(worker.name, delivery, step)
+                    self._record_handler_step(worker.name, delivery, step)
                     await self._inject_due_fault(worker, delivery, step)
         except link.LinkClosed:
             return  # the worker has ended, which the task that serves its link notices too
@@ -322,7 +322,7 @@ class DemoDirector:
         order, frozen = delivery.message.order, self.state.frozen
         fault = None
         if frozen is None or frozen.delivery != delivery.number:  # the frozen worker must survive
-            fault = self._schedule.take(order.action, step, len(self._done[order.action]))
+            fault = self._schedule.take_due_fault(order.action, step, len(self._done[order.action]))
         await worker.continue_or_inject_fault(fault)
         if fault is None:
             return
@@ -361,11 +361,11 @@ class DemoDirector:
             self.state.log_event(f"see its lock: {console}#/lock/{quote(key, safe='')}")
         await self._frozen_overtaken.wait()
         await worker.continue_or_inject_fault()  # buffered in the socket until the worker resumes
-        worker.wake()
+        worker.unfreeze()
         line.state = "working"
         self.state.log_event(f"{worker.name}: woken up (SIGCONT), in the middle of its write")
 
-    def _record_step(self, name: str, delivery: Delivery, step: Step) -> None:
+    def _record_handler_step(self, name: str, delivery: Delivery, step: Step) -> None:
         order, frozen = delivery.message.order, self.state.frozen
         if step in (Step.BEFORE_PROVIDER, Step.BEFORE_LOOKUP):
             self.state.gaps.record_grant(self._now())
@@ -409,7 +409,7 @@ class DemoDirector:
     async def _kill_and_restart_the_leader(self) -> None:
         await self._wait_until(self._is_leader_kill_due)
         leader: str | None = None
-        async with self._connect() as client:
+        async with self._create_status_client() as client:
             while leader is None:
                 try:
                     leader = (await client.status()).leader
@@ -431,14 +431,14 @@ class DemoDirector:
 
     async def _monitor_cluster(self) -> None:
         """Poll the status of all nodes, refresh the display, and fail if the demo stalls."""
-        async with self._connect() as client:
+        async with self._create_status_client() as client:
             while True:
                 statuses = await client.statuses()
                 for name in self._cluster.names:
                     self._update_node_status(name, statuses.get(self._cluster.url(name)))
                 frozen = self.state.frozen
                 key = frozen.lock_key if frozen is not None and frozen.late_write is None else None
-                self.state.gaps.set_work_pending(self._queue.has_work_besides(key), self._now())
+                self.state.gaps.set_work_pending(self._queue.has_other_lock_keys(key), self._now())
                 self._on_change(self.state)
                 if self._now() - self._last_progress > STALL_SECONDS_MAX:
                     raise DemoError(
@@ -466,7 +466,7 @@ class DemoDirector:
         changed, self._queue_changed = self._queue_changed, asyncio.Event()
         changed.set()
 
-    def _connect(self) -> holdfast.AsyncClient:
+    def _create_status_client(self) -> holdfast.AsyncClient:
         return holdfast.connect(self._cluster.endpoints, timeout=STATUS_TIMEOUT_SECONDS)
 
     def _now(self) -> float:

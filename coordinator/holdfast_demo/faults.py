@@ -54,7 +54,7 @@ class FaultSchedule:
             for step, fault in rng.sample(pairs, min(count, len(pairs)))
         }
 
-    def take(self, action: str, step: Step, done: int) -> Fault | None:
+    def take_due_fault(self, action: str, step: Step, done: int) -> Fault | None:
         """Remove and return a fault that is due at `step` after `done` orders of `action`, if there is one."""
         for fault in Fault:
             due = self._due.get((action, step, fault))

@@ -61,15 +61,15 @@ class FaultInjectingProviderClient(ProviderClient):
         super().__init__(url, timeout_seconds)
         self._injector = injector
 
-    async def _execute(self, request: Message, idempotency_key: str) -> str:
+    async def _execute_order(self, request: Message, idempotency_key: str) -> str:
         await self._injector.reach_step(Step.BEFORE_PROVIDER)
-        reference = await super()._execute(request, idempotency_key)
+        reference = await super()._execute_order(request, idempotency_key)
         await self._injector.reach_step(Step.AFTER_PROVIDER)
         return reference
 
-    async def _find(self, order: Order) -> str | None:
+    async def _find_reference(self, order: Order) -> str | None:
         await self._injector.reach_step(Step.BEFORE_LOOKUP)
-        reference = await super()._find(order)
+        reference = await super()._find_reference(order)
         await self._injector.reach_step(Step.AFTER_LOOKUP)
         return reference
 

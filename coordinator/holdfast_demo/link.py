@@ -44,7 +44,7 @@ class WorkerSettings:
     without_once: bool
 
 
-class Outcome(StrEnum):
+class DeliveryOutcome(StrEnum):
     """How the handler of a delivery ended."""
 
     DONE = auto()
@@ -61,7 +61,7 @@ class DeliveryReport:
     """A worker's report on one delivery."""
 
     delivery: int
-    outcome: Outcome
+    outcome: DeliveryOutcome
     detail: str
     booked: bool = False
     """Whether the books accepted a write."""

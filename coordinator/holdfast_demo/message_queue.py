@@ -60,7 +60,7 @@ class MessageQueue:
         """Whether every message has been acknowledged or rejected."""
         return self.settled == len(self._messages)
 
-    def take(self, worker: str, now: float) -> Delivery | None:
+    def take_next_delivery(self, worker: str, now: float) -> Delivery | None:
         """Hand out the next message, or None if none is ready."""
         self._requeue_expired(now)
         if not self._ready:
@@ -87,7 +87,7 @@ class MessageQueue:
         self._open_orders[lease.delivery.message.order] -= 1
         return True
 
-    def reject(self, number: int, now: float, reason: str) -> bool:
+    def dead_letter(self, number: int, now: float, reason: str) -> bool:
         """Dead-letter the message of a delivery; return False if the delivery had already ended."""
         lease = self._leases.get(number)
         if not self.ack(number, now) or lease is None:
@@ -95,7 +95,7 @@ class MessageQueue:
         self.rejected[lease.delivery.index] = reason
         return True
 
-    def nack(self, number: int, now: float, delay_seconds: float) -> bool:
+    def requeue_with_delay(self, number: int, now: float, delay_seconds: float) -> bool:
         """Requeue a delivery's message after a delay; return False if the delivery had already ended."""
         self._requeue_expired(now)
         lease = self._leases.pop(number, None)
@@ -108,7 +108,7 @@ class MessageQueue:
         """Requeue all messages of a dead worker immediately, and return their number."""
         numbers = [number for number, lease in self._leases.items() if lease.worker == worker]
         for number in numbers:
-            self.nack(number, now, 0.0)
+            self.requeue_with_delay(number, now, 0.0)
         return len(numbers)
 
     def next_timer_expiry(self) -> float | None:
@@ -122,7 +122,7 @@ class MessageQueue:
         """Count the unsettled messages that ask for this order."""
         return self._open_orders[order]
 
-    def has_work_besides(self, lock_key: str | None) -> bool:
+    def has_other_lock_keys(self, lock_key: str | None) -> bool:
         """Return whether any unsettled message has a lock key other than `lock_key`."""
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 

@@ -58,7 +58,7 @@ class Provider:
         self._executed: Counter[str] = Counter()
         self._unsearchable: set[Order] = set()
 
-    def execute(self, request: Message, idempotency_key: str, now: float) -> str | None:
+    def execute_order(self, request: Message, idempotency_key: str, now: float) -> str | None:
         """Move the money and return its reference, or None if the response is to be dropped. Raises `Declined`."""
         while self._keys and next(iter(self._keys.values()))[0] <= now:
             self._keys.popitem(last=False)
@@ -84,7 +84,7 @@ class Provider:
         self.statement.timeouts += 1
         return None
 
-    def find(self, order: Order) -> str | None:
+    def find_reference(self, order: Order) -> str | None:
         """Return the reference of an executed order, or None. Raises `LookupFailed`."""
         if order in self._unsearchable:
             raise LookupFailed(f"the provider cannot look up {order}")

@@ -32,7 +32,7 @@ class ProviderClient:
     ) -> str:
         """Charge a customer and return the reference. Raises `Declined`."""
         request = Message(payment, customer, "collect", amount, currency)
-        return await self._execute(request, idempotency_key)
+        return await self._execute_order(request, idempotency_key)
 
     async def refund(
         self,
@@ -45,26 +45,26 @@ class ProviderClient:
     ) -> str:
         """Refund all or part of a charge and return the reference. Raises `Declined`."""
         request = Message(payment, customer, "refund", amount, currency, refund_id)
-        return await self._execute(request, idempotency_key)
+        return await self._execute_order(request, idempotency_key)
 
     async def find_charge(self, payment: str) -> str | None:
         """Return the reference of a payment's charge, or None. Raises `LookupFailed`."""
-        return await self._find(Order(payment, "collect"))
+        return await self._find_reference(Order(payment, "collect"))
 
     async def find_refund(self, payment: str, refund_id: str) -> str | None:
         """Return the reference of a refund, or None. Raises `LookupFailed`."""
-        return await self._find(Order(payment, "refund", refund_id))
+        return await self._find_reference(Order(payment, "refund", refund_id))
 
-    async def statement(self) -> ProviderStatement:
+    async def fetch_statement(self) -> ProviderStatement:
         """Fetch the provider's books."""
         return msgspec.json.decode(await self._request("GET", "/statement"), type=ProviderStatement)
 
-    async def _execute(self, request: Message, idempotency_key: str) -> str:
+    async def _execute_order(self, request: Message, idempotency_key: str) -> str:
         headers = {"Idempotency-Key": idempotency_key}
         body = await self._request("POST", "/execute", msgspec.json.encode(request), headers)
         return msgspec.json.decode(body, type=str)
 
-    async def _find(self, order: Order) -> str | None:
+    async def _find_reference(self, order: Order) -> str | None:
         body = await self._request("POST", "/find", msgspec.json.encode(order))
         reference: str | None = msgspec.json.decode(body)
         return reference

@@ -43,7 +43,9 @@ async def serve(
     async def execute(request: web.Request) -> web.Response:
         message = msgspec.json.decode(await request.read(), type=Message)
         try:
-            reference = provider.execute(message, request.headers["Idempotency-Key"], loop.time())
+            reference = provider.execute_order(
+                message, request.headers["Idempotency-Key"], loop.time()
+            )
         except Declined as declined:
             raise web.HTTPPaymentRequired(text=str(declined)) from None
         if reference is None:
@@ -54,7 +56,7 @@ async def serve(
     async def find(request: web.Request) -> web.Response:
         order = msgspec.json.decode(await request.read(), type=Order)
         try:
-            return web.json_response(provider.find(order))
+            return web.json_response(provider.find_reference(order))
         except LookupFailed as failed:
             raise web.HTTPServiceUnavailable(text=str(failed)) from None
 

@@ -103,7 +103,7 @@ class ProviderAndLedgerTotals:
     in_doubt: CountAndAmount
 
     @property
-    def unexplained(self) -> int:
+    def unexplained_amount(self) -> int:
         """The provider's amount that is neither in the ledger nor listed as in doubt."""
         return self.provider.amount - self.ledger.amount - self.in_doubt.amount
 

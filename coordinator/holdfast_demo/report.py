@@ -78,7 +78,7 @@ def _render_totals(summary: Summary) -> Table:
         (
             f"{'charges' if total.action == 'collect' else 'refunds'} {total.currency}",
             *map(cell, (total.provider, total.ledger, total.in_doubt)),
-            total.unexplained,
+            total.unexplained_amount,
         )
         for total in compute_totals(summary.findings)
     ]

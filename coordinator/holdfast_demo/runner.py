@@ -211,20 +211,20 @@ async def _run_scenario(
             LocalCluster(directory / "cluster", settings=limits) as cluster,
         ):
             provider = ProviderClient(provider_url)
-            await provider.statement()  # wait until it has started
+            await provider.fetch_statement()  # wait until it has started
             director = DemoDirector(plan, cluster, path, provider_url, view.update)
             if plan.has_ui:
                 view.print_line(f"watch it at {cluster.url(cluster.names[0])}/ui/")
             with view:
                 await director.run()
-            statement = await provider.statement()
+            statement = await provider.fetch_statement()
             in_doubt = await _list_keys_in_doubt(cluster.endpoints)
             if plan.has_ui:
                 view.print_line(
                     "the cluster keeps running for the console; Ctrl-C ends it and shows the report"
                 )
                 await _wait_until_cancelled()
-        findings = reconcile(plan.messages, statement, books.movements(), in_doubt)
+        findings = reconcile(plan.messages, statement, books.charges_and_refunds(), in_doubt)
         return Summary(
             director.state,
             findings,

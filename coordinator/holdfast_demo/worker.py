@@ -16,7 +16,7 @@ from holdfast.fencing import Stale
 from holdfast_demo import handler, injection, link, unsafe_handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import Step
-from holdfast_demo.link import DeliveryReport, Outcome
+from holdfast_demo.link import DeliveryOutcome, DeliveryReport
 from holdfast_demo.message_store import Message
 from holdfast_demo.provider import Declined, LookupFailed
 from holdfast_demo.provider_client import NoResponse
@@ -49,10 +49,10 @@ class Worker:
         module = unsafe_handler if settings.without_once else handler
         self._handlers: handler.Handlers = module.create_handlers(client, provider, ledger)
 
-    async def process(self, delivery: int, message: Message) -> DeliveryReport:
+    async def process_message(self, delivery: int, message: Message) -> DeliveryReport:
         """Run the handler of a message in a task of its own, and return the outcome."""
         trace = self._injector.trace = injection.DeliveryTrace(delivery)
-        task = asyncio.create_task(self._handle(message))
+        task = asyncio.create_task(self._call_handler(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
         report = DeliveryReport(delivery, *_classify_outcome(task, trace))
@@ -67,7 +67,7 @@ class Worker:
                 report.booked = True
         return report
 
-    async def _handle(self, message: Message) -> None:
+    async def _call_handler(self, message: Message) -> None:
         terms = (message.customer, message.amount, message.currency)
         if message.action == "collect":
             await self._handlers.collect(message.payment, *terms)
@@ -79,21 +79,21 @@ class Worker:
 
 def _classify_outcome(
     task: asyncio.Task[None], trace: injection.DeliveryTrace
-) -> tuple[Outcome, str]:
+) -> tuple[DeliveryOutcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
         task.result()
     except Declined as error:
-        return Outcome.DECLINED, str(error)
+        return DeliveryOutcome.DECLINED, str(error)
     except handler.PaymentNotYetCollected as error:
-        return Outcome.NOT_COLLECTED, str(error)
+        return DeliveryOutcome.NOT_COLLECTED, str(error)
     except LookupFailed as error:
-        return Outcome.LOOKUP_FAILED, str(error)
+        return DeliveryOutcome.LOOKUP_FAILED, str(error)
     except holdfast.PayloadMismatch as error:
-        return Outcome.MISMATCH, str(error)
+        return DeliveryOutcome.MISMATCH, str(error)
     except _RETRYABLE as error:
-        return Outcome.RETRY, repr(error)
-    return Outcome.DONE if trace.steps else Outcome.ALREADY_DONE, ""
+        return DeliveryOutcome.RETRY, repr(error)
+    return DeliveryOutcome.DONE if trace.steps else DeliveryOutcome.ALREADY_DONE, ""
 
 
 async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> None:
@@ -116,7 +116,9 @@ async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> 
                 )
                 await link.send(writer, {"ready": True})
                 while "end" not in (task := await link.receive(reader)):
-                    report = await worker.process(task["delivery"], Message(**task["message"]))
+                    report = await worker.process_message(
+                        task["delivery"], Message(**task["message"])
+                    )
                     await link.send(writer, report)
 
 

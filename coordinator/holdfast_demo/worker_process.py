@@ -84,31 +84,31 @@ class WorkerProcess:
         self.terminated = True
         with contextlib.suppress(ProcessLookupError):
             self._process.terminate()
-        await self.finish()
+        await self.wait_or_kill()
 
     def freeze(self) -> None:
         """Suspend the worker process with SIGSTOP."""
         self._process.send_signal(signal.SIGSTOP)
 
-    def wake(self) -> None:
+    def unfreeze(self) -> None:
         """Resume the worker process with SIGCONT."""
         self._process.send_signal(signal.SIGCONT)
 
-    async def finish(self) -> None:
+    async def wait_or_kill(self) -> None:
         """Wait for the worker to exit, and kill it after the grace period."""
         try:
             await asyncio.wait_for(self._process.wait(), EXIT_GRACE_SECONDS)
         except TimeoutError:
             await self.kill()
-        self._close()
+        self._close_sockets()
 
     async def kill(self) -> None:
         """Kill the worker process with SIGKILL and wait for it to exit."""
         with contextlib.suppress(ProcessLookupError):  # already exited
             self._process.kill()
         await self._process.wait()
-        self._close()
+        self._close_sockets()
 
-    def _close(self) -> None:
+    def _close_sockets(self) -> None:
         for _, writer in (self._tasks, self._gate):
             writer.close()

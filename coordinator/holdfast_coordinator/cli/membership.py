@@ -51,13 +51,13 @@ class MembershipApi(Protocol):
     async def fetch_membership(self) -> Membership | None:
         """Return the cluster's members, or None if no node knows a leader."""
 
-    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+    async def add_member(self, node: str, addresses: NodeAddresses) -> str | None:
         """Add a node to the cluster; return the error message, or None on success."""
 
-    async def remove(self, node: str) -> str | None:
+    async def remove_member(self, node: str) -> str | None:
         """Remove a node from the cluster; return the error message, or None on success."""
 
-    async def wait(self) -> bool:
+    async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
 
@@ -96,7 +96,7 @@ async def reconcile_members(
         if blocker and blocker != last_reported:
             report_progress(blocker)
             last_reported = blocker
-        if blocker and not await api.wait():
+        if blocker and not await api.wait_for_next_poll():
             raise MembershipChangeError(f"timed out: {blocker}. Run the command again to resume")
 
 
@@ -116,12 +116,12 @@ async def _try_next_membership_change(
             return f"{name} has joined the cluster and is catching up"
     for name, addresses in wanted.items():
         if name not in present:
-            if refusal := await api.add(name, addresses):
+            if refusal := await api.add_member(name, addresses):
                 return f"{name} is not added yet: {refusal}"
             report_progress(f"{name} is added")
             return ""
     for name in surplus:
-        if refusal := await api.remove(name):
+        if refusal := await api.remove_member(name):
             return f"{name} is not removed yet: {refusal}"
         report_progress(f"{name} is removed")
         return ""
@@ -170,13 +170,13 @@ class HttpMembershipApi(PollTimer):
         }
         return Membership(view["cluster"], members)
 
-    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+    async def add_member(self, node: str, addresses: NodeAddresses) -> str | None:
         """Add a node to the cluster; return a retryable error's message, or None on success."""
         return await self._post_change(
             "add", {"node": node, "raft": addresses.raft, "http": addresses.http}
         )
 
-    async def remove(self, node: str) -> str | None:
+    async def remove_member(self, node: str) -> str | None:
         """Remove a node from the cluster; return a retryable error's message, or None on success."""
         return await self._post_change("remove", {"node": node})
 
@@ -220,7 +220,7 @@ async def fetch_leader_view(
     return best
 
 
-async def reconcile_over_http(
+async def reconcile_members_over_http(
     cluster: str,
     wanted: Mapping[str, NodeAddresses],
     urls: Sequence[str],

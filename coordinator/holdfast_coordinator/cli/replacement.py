@@ -82,16 +82,16 @@ class ReplacementApi(Protocol):
     async def fetch_status(self, node: str) -> NodeStatus | None:
         """Return a node's status, or None if it does not respond."""
 
-    async def reload(self, node: str) -> str | None:
+    async def reload_node_config(self, node: str) -> str | None:
         """Make a node reload cluster.yml; return its error message, or None on success."""
 
-    async def admit(self, by: str, node: str) -> str | None:
+    async def admit_replacement(self, by: str, node: str) -> str | None:
         """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
 
     async def is_listening(self, address: str) -> bool:
         """Return whether `address` accepts TCP connections."""
 
-    async def wait(self) -> bool:
+    async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
 
@@ -109,7 +109,7 @@ async def run_node_replacement(
     for name in plan.surviving_node_names:
         if reported[name].epoch == plan.epoch:
             continue
-        if (refusal := await api.reload(name)) is not None:
+        if (refusal := await api.reload_node_config(name)) is not None:
             raise UnsafeReplacementError(f"{name} failed to reload the new address: {refusal}")
         report_progress(f"{name} now connects to {plan.node} at {plan.addresses[plan.node].raft}")
         await check_surviving_quorum(plan, api)
@@ -235,7 +235,7 @@ async def _wait_until_started(
                 f"waiting for {plan.node} at {place.http}: start it there (holdfast serve --node {plan.node})"
             )
             notified = True
-        if not await api.wait():
+        if not await api.wait_for_next_poll():
             raise UnsafeReplacementError(
                 f"{plan.node} does not respond at {place.http}; start it there with an empty data directory and the new "
                 "cluster.yml, then retry"
@@ -257,18 +257,18 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
         await check_surviving_quorum(plan, api)
         refusals = []
         for name in plan.surviving_node_names:
-            if (refusal := await api.admit(name, plan.node)) is None:
+            if (refusal := await api.admit_replacement(name, plan.node)) is None:
                 return True
             refusals.append(refusal)
         if await _is_replacement_ready(plan, api):
             return False
-        if not await api.wait():
+        if not await api.wait_for_next_poll():
             raise UnsafeReplacementError(f"{plan.node} is not admitted: {refusals[0]}")
 
 
 async def _wait_until_ready(plan: ReplacementPlan, api: ReplacementApi) -> None:
     while not await _is_replacement_ready(plan, api):
-        if not await api.wait():
+        if not await api.wait_for_next_poll():
             raise UnsafeReplacementError(
                 f"{plan.node} is admitted but has not caught up yet; run the command again later"
             )
@@ -285,7 +285,7 @@ class PollTimer:
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds  # noqa: TID251 - a command-line timeout
 
-    async def wait(self) -> bool:
+    async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
         return time.monotonic() < self._deadline  # noqa: TID251 - a command-line timeout
@@ -320,11 +320,11 @@ class HttpReplacementApi(PollTimer):
             ready == 200,
         )
 
-    async def reload(self, node: str) -> str | None:
+    async def reload_node_config(self, node: str) -> str | None:
         """Make a node reload cluster.yml; return its error message, or None on success."""
         return await self._post(node, "reload")
 
-    async def admit(self, by: str, node: str) -> str | None:
+    async def admit_replacement(self, by: str, node: str) -> str | None:
         """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
         return await self._post(by, "replace-node", {"node": node})
 

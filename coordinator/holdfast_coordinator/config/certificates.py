@@ -82,7 +82,7 @@ class PeerTlsContexts:
     dialer: ssl.SSLContext
 
 
-def load(files: CertificateFiles, node: str) -> PeerTlsContexts:
+def load_peer_tls_contexts(files: CertificateFiles, node: str) -> PeerTlsContexts:
     """Build the TLS contexts of `node` from its PEM files, or raise `CertificateError`."""
     texts = {name: read_pem(name, getattr(files, name)) for name in ("ca", "certificate")}
     check_private_key(files.key)
@@ -134,7 +134,7 @@ def strict_verification_warnings(
     `authorities` are the PEM texts of the trusted CAs. A certificate signed by none of them cannot be checked.
     """
     acceptor, dialer = (ssl.SSLContext(side) for side in TLS_PROTOCOLS)
-    load_chain(acceptor, certificate, key)
+    load_cert_and_key(acceptor, certificate, key)
     dialer.check_hostname = False
     dialer.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
     for text in authorities:
@@ -207,7 +207,7 @@ class PeerCertificates(CertificateReloader[PeerTlsContexts]):
     def __init__(self, files: CertificateFiles, node: str) -> None:
         """Load the certificates of `node`, or raise `CertificateError`."""
         paths = (files.ca, files.certificate, files.key)
-        super().__init__(paths, lambda: load(files, node), f"node {node}")
+        super().__init__(paths, lambda: load_peer_tls_contexts(files, node), f"node {node}")
 
 
 def _file_stat_signature(path: Path) -> tuple[int, int, int] | None:
@@ -249,14 +249,14 @@ def _build_context(protocol: int, files: CertificateFiles, texts: dict[str, str]
     add_ca(context, "ca", files.ca, texts["ca"])
     # Parse the certificate in a throwaway context: the real one must not trust its own certificate as a CA.
     add_ca(ssl.SSLContext(protocol), "certificate", files.certificate, texts["certificate"])
-    load_chain(context, files.certificate, files.key)
+    load_cert_and_key(context, files.certificate, files.key)
     return context
 
 
-def load_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def load_cert_and_key(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Load a certificate chain and its key into `context`, or raise `CertificateError`."""
     try:
-        pem_files.load_chain(context, certificate, key)
+        pem_files.load_cert_and_key(context, certificate, key)
     except PemError as error:
         field = "key" if error.file == key else "certificate"
         raise CertificateError(field, error.file, error.detail) from None

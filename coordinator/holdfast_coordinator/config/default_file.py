@@ -22,7 +22,7 @@ def write_default_config(path: Path) -> None:
         file.write(_read_default_config())
 
 
-def ensure_config_in(folder: Path) -> Path:
+def ensure_default_config(folder: Path) -> Path:
     """Return the path of cluster.yml in a data directory, writing the default configuration if it is missing."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cluster.yml"

@@ -68,7 +68,7 @@ class QuotaSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 def read_config_text(path: Path) -> str:
     """Read and decode the configuration file, or raise `ConfigError`."""
     try:
-        data = small_files.read_bytes(path, FILE_BYTES_MAX)
+        data = small_files.read_file_with_limit(path, FILE_BYTES_MAX)
     except FileNotFoundError:
         raise ConfigError(path, "", "there is no such file") from None
     except OSError as error:

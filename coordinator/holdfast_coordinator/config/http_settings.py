@@ -47,11 +47,13 @@ class HttpTls:
     def files_for_node(self, node: str) -> HttpsCertificateFiles:
         """Return the HTTPS certificate paths of `node`."""
         section = self.section
-        certificate, key = (self._path(name, node) for name in (section.certificate, section.key))
-        ca = None if section.ca is None else self._path(section.ca, node)
+        certificate, key = (
+            self._path_of(name, node) for name in (section.certificate, section.key)
+        )
+        ca = None if section.ca is None else self._path_of(section.ca, node)
         return HttpsCertificateFiles(certificate, key, ca, section.require_client_certificate)
 
-    def _path(self, name: str, node: str) -> Path:
+    def _path_of(self, name: str, node: str) -> Path:
         return self.directory / name.replace(NODE_PLACEHOLDER, node)
 
 

@@ -253,7 +253,7 @@ class ClusterConfig:
         try:
             if self.raft_tls is not None:
                 files = self.raft_tls.files_for_node(node)
-                certificates.load(files, node)
+                certificates.load_peer_tls_contexts(files, node)
                 found += certificates.certificate_warnings(files)
             setting = "http_tls"
             if self.http_tls is not None:
@@ -275,14 +275,14 @@ class ClusterConfig:
         """
         if self.raft_tls is None and self.http_tls is None:
             return []
-        names = [node.name for node in self.nodes if self._has_certificate(node.name)]
+        names = [node.name for node in self.nodes if self._has_local_certificate(node.name)]
         return [
             warning
             for name in names or [self.nodes[0].name]
             for warning in self.check_certificates(name)
         ]
 
-    def _has_certificate(self, node: str) -> bool:
+    def _has_local_certificate(self, node: str) -> bool:
         files = [
             each.files_for_node(node) for each in (self.raft_tls, self.http_tls) if each is not None
         ]
@@ -308,7 +308,7 @@ class ClusterConfig:
         return tolerated_failures(len(self.nodes))
 
     @property
-    def members(self) -> dict[str, tuple[str, int]]:
+    def raft_addresses(self) -> dict[str, tuple[str, int]]:
         """The Raft host and port of every node, keyed by node name."""
         return {node.name: (node.raft.host, node.raft.port) for node in self.nodes}
 

@@ -121,7 +121,7 @@ class LockTableReplica:
         yield from self._machine.apply_in_steps(entry, outcomes)
         self._mark_readable()
 
-    def replace(self, machine: Machine) -> None:
+    def replace_table(self, machine: Machine) -> None:
         """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""
         self._machine, self._steps = machine, None
         self._mark_readable()

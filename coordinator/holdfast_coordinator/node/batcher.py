@@ -78,7 +78,7 @@ def zero_wall_clock() -> int:
     return 0
 
 
-class Batcher:
+class LogEntryBatcher:
     """The leader's queue that turns operations into timestamped log entries, preserving each node's order."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Batcher:
         """The time before which no entry is due, because the queue is empty and the last entry is recent."""
 
     @property
-    def backlog(self) -> int:
+    def queued_count(self) -> int:
         """The number of operations waiting to be appended to the log."""
         return len(self._queue)
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node.batcher import Batcher
+    from holdfast_coordinator.node.batcher import LogEntryBatcher
     from holdfast_coordinator.node.submissions import SubmissionTracker
     from holdfast_coordinator.node.types import Unknown
     from holdfast_coordinator.raft.ports import EnginePort
@@ -66,7 +66,7 @@ class OperationForwarder:
     _name: str
     _engine: EnginePort
     _submissions: SubmissionTracker
-    _batcher: Batcher
+    _batcher: LogEntryBatcher
     _clock_ns: Callable[[], int]
 
     def __post_init__(self) -> None:
@@ -78,24 +78,24 @@ class OperationForwarder:
 
     # -- the sender ------------------------------------------------------------------------------------
 
-    def schedule(self) -> None:
+    def forward_soon(self) -> None:
         """Schedule forwarding of the operations submitted in this event loop iteration.
 
         On the leader, they go into its next entry.
         """
         if self.leader == self._name:
-            self._engine.wake()
+            self._engine.request_round()
         elif not self._is_scheduled:
             self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self.forward)
+            asyncio.get_running_loop().call_soon(self.forward_unsent)
 
     def schedule_delayed_forward(self) -> None:
         """Schedule forwarding after a short delay, so that session renewals are batched."""
         if self._renewal_timer is None:
             loop = asyncio.get_running_loop()
-            self._renewal_timer = loop.call_later(RENEWAL_BATCH_DELAY_MS / 1000, self.schedule)
+            self._renewal_timer = loop.call_later(RENEWAL_BATCH_DELAY_MS / 1000, self.forward_soon)
 
-    def forward(self) -> None:
+    def forward_unsent(self) -> None:
         """Assign sequence numbers to admitted operations and send all unsent operations to the leader."""
         self._is_scheduled = False
         if self._renewal_timer is not None:
@@ -111,7 +111,7 @@ class OperationForwarder:
             if leader == self._name and submissions.forwarded == known:
                 # The leader usually has no older operations to forward, and need not split these into messages.
                 encoded = list(map(encode_operation, operations))
-                self._batcher.enqueue(leader, self._engine.boot, known + 1, encoded)
+                self._batcher.enqueue(leader, self._engine.boot_number, known + 1, encoded)
                 submissions.forwarded = submissions.last_sequence
                 return
         while submissions.forwarded < submissions.last_sequence:
@@ -120,35 +120,35 @@ class OperationForwarder:
                 return
             encoded = list(map(encode_operation, operations))
             if leader == self._name:
-                self._batcher.enqueue(self._name, self._engine.boot, first, encoded)
+                self._batcher.enqueue(self._name, self._engine.boot_number, first, encoded)
                 submissions.forwarded = first + len(encoded) - 1
             elif (count := self._send(leader, first, encoded)) > 0:
                 submissions.forwarded = first + count - 1
             else:
-                return  # resent on reconnection, or by `retry_stalled`
+                return  # resent on reconnection, or by `resend_if_stalled`
 
     def _send(self, leader: str, first: int, operations: list[EncodedOperation]) -> int:
         """Send the leader as many operations as fit into one message, and return how many were sent."""
         count = count_operations_that_fit(operations, OPERATIONS_PER_MESSAGE_MAX)
-        message = (MESSAGE_VERSION, self._engine.boot, first, operations[:count])
-        return count if self._engine.send(leader, _encode_message(message)) else 0
+        message = (MESSAGE_VERSION, self._engine.boot_number, first, operations[:count])
+        return count if self._engine.send_to_peer(leader, _encode_message(message)) else 0
 
-    def propose(self, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
+    def submit_internal_operation(self, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
         """Submit an internal operation, which bypasses admission control and waits indefinitely for a leader.
 
         Internal operations are still bounded, because each submission causes at most two.
         """
         submission = FutureSubmission(operation, self._clock_ns())
         self._submissions.register_internal_operation(submission)
-        self.schedule()
+        self.forward_soon()
         return submission.future
 
-    def forward_again(self) -> None:
+    def resend_outstanding(self) -> None:
         """Resend all outstanding operations, after a change of leader, term or connection."""
-        self._submissions.forward_again()
-        self.schedule()
+        self._submissions.mark_outstanding_unsent()
+        self.forward_soon()
 
-    def retry_stalled(self, now_ns: int) -> None:
+    def resend_if_stalled(self, now_ns: int) -> None:
         """Resend the outstanding operations if the oldest has made no progress for too long."""
         oldest = next(iter(self._submissions.outstanding), 0)
         since_ns, oldest_before = self._oldest_outstanding
@@ -156,9 +156,9 @@ class OperationForwarder:
             self._oldest_outstanding = (now_ns, oldest)
         elif now_ns - since_ns >= FORWARD_AGAIN_MS * 1_000_000:
             self._oldest_outstanding = (now_ns, oldest)
-            self._submissions.forward_again()
+            self._submissions.mark_outstanding_unsent()
         if self._submissions.admitted or oldest:
-            self.schedule()
+            self.forward_soon()
 
     def stop(self) -> None:
         """Cancel the timer for delayed renewals."""
@@ -172,7 +172,7 @@ class OperationForwarder:
         if self._batcher.term != term:
             self._batcher.begin_term(term)
 
-    def receive(self, peer: str, payload: bytes) -> None:
+    def receive_forwarded(self, peer: str, payload: bytes) -> None:
         """Queue the operations that `peer` forwarded to this leader, or raise `UnreadableMessage`."""
         try:
             _, boot, first_sequence, operations = _decode_message(payload)
@@ -184,4 +184,4 @@ class OperationForwarder:
         self._batcher.enqueue(
             peer, boot, first_sequence, [replace_undecodable_operation(each) for each in operations]
         )
-        self._engine.wake()
+        self._engine.request_round()

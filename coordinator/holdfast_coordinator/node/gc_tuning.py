@@ -40,7 +40,7 @@ class GcTuner:
         gc.set_threshold(*GC_THRESHOLDS)
         gc.callbacks.append(self._freeze_or_unfreeze_on_full_gc)
 
-    def remove(self) -> None:
+    def uninstall(self) -> None:
         """Restore the previous garbage collector settings, for use in tests."""
         gc.callbacks.remove(self._freeze_or_unfreeze_on_full_gc)
         gc.set_threshold(*self._thresholds)

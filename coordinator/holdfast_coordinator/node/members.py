@@ -51,7 +51,7 @@ class MembershipView:
         self._levels = levels
 
     @property
-    def epoch(self) -> int:
+    def address_epoch(self) -> int:
         """The version number (epoch) of the address configuration that this node uses."""
         return 0 if self.book is None else self.book.epoch
 
@@ -70,21 +70,21 @@ class MembershipView:
         self.includes_this_node = self._name in names
         self._levels.set_members(names)
 
-    def reload(self, engine: EnginePort) -> int:
+    def reload_addresses(self, engine: EnginePort) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
         book = self.book
         if book is None:
             raise AdminRefused("conflict", "cannot reload: this node has no configuration file")
-        for moved in book.reread(engine.connected_peers):
+        for moved in book.reload_addresses(engine.connected_peers):
             self._nodes = [
                 (moved.name, moved.http, moved.raft, each[3]) if each[0] == moved.name else each
                 for each in self._nodes
             ]
-            engine.move_peer(moved.name, moved.address, moved.http, book.epoch)
+            engine.update_peer_address(moved.name, moved.address, moved.http, book.epoch)
             log.info("node_moved", node=moved.name, http=moved.http, epoch=book.epoch)
         return book.epoch
 
-    def status(self, engine: EnginePort, leader: str | None) -> Iterator[NodeStatus]:
+    def member_statuses(self, engine: EnginePort, leader: str | None) -> Iterator[NodeStatus]:
         """Yield each member's addresses, role and replication progress."""
         self.refresh(engine)
         for name, http, raft, votes in self._nodes:
@@ -96,7 +96,7 @@ class MembershipView:
             match_index = engine.last_index if name == self._name else engine.match_index.get(name)
             yield NodeStatus(name, http, raft, state, match_index, votes)
 
-    def peers(self, connected: Collection[str]) -> Iterator[PeerReport]:
+    def peer_reports(self, connected: Collection[str]) -> Iterator[PeerReport]:
         """Yield each peer's connection state and software version."""
         for name, *_ in self._nodes:
             if name != self._name:

@@ -30,7 +30,7 @@ from holdfast.table.steps import Steps
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
-from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, Batcher, zero_wall_clock
+from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
@@ -137,7 +137,9 @@ class Node:
         self.vitals: Callable[[], ProcessHealth] = ProcessHealth
         """A callback that supplies process health data for `report`."""
         self.engine = engine = engine_factory(self)
-        self._batcher = Batcher(clock_ns, wall_ms, engine.wake, self._last_applied_sequence)
+        self._batcher = LogEntryBatcher(
+            clock_ns, wall_ms, engine.request_round, self._last_applied_sequence
+        )
         self._lag = ReplicationLag(engine)
         self._forwarding = OperationForwarder(
             name, engine, self._submissions, self._batcher, clock_ns
@@ -183,7 +185,7 @@ class Node:
         if isinstance(operation, RenewSession):
             self._forwarding.schedule_delayed_forward()
         else:
-            self._forwarding.schedule()
+            self._forwarding.forward_soon()
         try:
             return await submission.future
         except asyncio.CancelledError:
@@ -219,11 +221,11 @@ class Node:
         if has_only_renewals:
             self._forwarding.schedule_delayed_forward()
         else:
-            self._forwarding.schedule()
+            self._forwarding.forward_soon()
 
     def abandon(self, submission: Submission) -> None:
         """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""
-        self._orphans.release_or_withdraw(self._submissions.abandon(submission))
+        self._orphans.release_or_withdraw(self._submissions.mark_caller_disconnected(submission))
 
     async def barrier(self) -> Refused | Unknown | None:
         """Wait until all previously acknowledged writes are applied here; return None, or the failure."""
@@ -265,9 +267,9 @@ class Node:
             detail = "membership cannot change until every node of the cluster runs this version; see `holdfast doctor`"
             raise AdminRefused("conflict", detail)
 
-    async def reload(self) -> int:
+    async def reload_addresses(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
-        return self._members.reload(self.engine)
+        return self._members.reload_addresses(self.engine)
 
     async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return a snapshot's header and payload reader for a backup, or raise `AdminRefused`.
@@ -316,19 +318,19 @@ class Node:
             node=self.name,
             leader=leader,
             term=engine.term,
-            nodes=tuple(self._members.status(engine, leader)),
+            nodes=tuple(self._members.member_statuses(engine, leader)),
             commit_index=engine.commit_index,
             applied_index=engine.applied_index,
             cluster_time_ms=self._table.cluster_time_ms,
             cluster=self._cluster,
-            epoch=self._members.epoch,
-            has_changed=engine.members_index > 0 or self._members.epoch > 0,
+            epoch=self._members.address_epoch,
+            has_changed=engine.members_index > 0 or self._members.address_epoch > 0,
             leader_changes=self._leader_changes,
-            rejected={**engine.rejected, "application": self.rejected_messages},
-            storage=engine.storage,
+            rejected={**engine.rejection_counts, "application": self.rejected_messages},
+            storage=engine.storage_status,
         )
 
-    def report(self) -> NodeReport:
+    def diagnostic_report(self) -> NodeReport:
         """Return this node's diagnostic report: versions, peers and process health."""
         own, engine = self._levels.supported, self.engine
         return NodeReport(
@@ -337,14 +339,14 @@ class Node:
             format_level_min=own.lowest,
             format_level_max=own.highest,
             clock_us=self._clock_ns() // 1_000,
-            boot=engine.boot,
-            peers=tuple(self._members.peers(engine.connected_peers)),
+            boot=engine.boot_number,
+            peers=tuple(self._members.peer_reports(engine.connected_peers)),
             vitals=self.vitals(),
         )
 
     # -- the engine's host -----------------------------------------------------------------------------
 
-    def next_batch(self, term: int) -> bytes | None:
+    def next_entry_payload(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""
         pending, batcher = self._submissions, self._batcher
         reached, highest = self._table.level, self._levels.supported.highest
@@ -358,7 +360,7 @@ class Node:
             return None
         engine = self.engine
         self._forwarding.reset_batcher_if_new_leader(term)
-        self._forwarding.forward()
+        self._forwarding.forward_unsent()
         level = reached
         if reached < highest:
             self._members.refresh(engine)
@@ -405,7 +407,7 @@ class Node:
             if origin.node != name:
                 awaiting_peers.add(origin.node)
                 continue
-            boot = boot or self.engine.boot
+            boot = boot or self.engine.boot_number
             if origin.boot == boot:
                 submission = pending.outstanding.get(origin.sequence)
                 if submission is None or submission.is_answered or type(outcome) is Queued:
@@ -420,7 +422,7 @@ class Node:
         for callback in self._apply_callbacks.values():
             callback()
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         """Replace the lock table, in steps, with the snapshot taken at entry `index`.
 
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
@@ -429,8 +431,8 @@ class Node:
         machine = yield from Machine.restore_in_steps(payload, self._limits)
         if (why_not := self._levels.supported.explain_unsupported(machine.level)) is not None:
             raise EngineFailure(f"the snapshot of entry {index} {why_not}")
-        self._table.replace(machine)
-        boot = self.engine.boot
+        self._table.replace_table(machine)
+        boot = self.engine.boot_number
         skipped, orphans = self._submissions.reconcile_with_snapshot(
             machine.last_sequence(self.name, boot),
             lambda sequence: machine.is_waiting(Origin(self.name, boot, sequence)),
@@ -458,7 +460,7 @@ class Node:
             if peer_levels.is_version_report(payload):
                 self._on_version_report(peer, payload)
             elif self.engine.is_leader:
-                self._forwarding.receive(peer, payload)
+                self._forwarding.receive_forwarded(peer, payload)
         except (peer_levels.InvalidVersionReport, UnreadableMessage):
             self.rejected_messages += 1
             log.warning("peer_message_rejected", peer=peer)
@@ -471,16 +473,16 @@ class Node:
         if report.highest < self._table.level:
             log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
         if self.engine.is_leader:
-            self.engine.wake()
+            self.engine.request_round()
 
     def on_peer_connected(self, peer: str) -> None:
         """Send a version report to a newly connected peer, and resend outstanding operations if it is the leader."""
-        self._levels.connected(peer)
-        self.engine.send(peer, self._levels.encode_report(self._table.level))
+        self._levels.forget_peer_version(peer)
+        self.engine.send_to_peer(peer, self._levels.encode_report(self._table.level))
         if peer == self.leader:
-            self._forwarding.forward_again()
+            self._forwarding.resend_outstanding()
 
-    def on_leader(self, leader: str | None, term: int) -> None:
+    def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term by resending the outstanding operations."""
         if leader != self.leader:
             self._leader_changes += leader is not None
@@ -489,10 +491,10 @@ class Node:
         forwarding.leader = leader
         if leader is not None and self._submissions.last_sequence == 0:
             # The first operation of a new boot withdraws the previous process's waiters that have no request id.
-            forwarding.propose(Barrier())
+            forwarding.submit_internal_operation(Barrier())
         if leader == self.name:
             forwarding.reset_batcher_if_new_leader(term)
-        forwarding.forward_again()
+        forwarding.resend_outstanding()
         if leader is None:
             self._time_out_requests()
 
@@ -558,10 +560,10 @@ class Node:
             now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
         )
         self._time_out_requests()
-        self._forwarding.retry_stalled(now_ns)
+        self._forwarding.resend_if_stalled(now_ns)
         if engine.is_leader:
             self._orphans.withdraw_waiters_of_lost_peers(self._members.names_ever_seen, now_ns)
-            engine.wake()
+            engine.request_round()
         else:
             self._orphans.reset_disconnect_times()
 

@@ -59,7 +59,9 @@ class OrphanCleaner:
             self._release_unused(orphan.grant.session, orphan.grant.token)
         else:
             sequence = orphan.submission.sequence
-            self._forwarding.propose(Withdraw(self._name, self._engine.boot, sequence))
+            self._forwarding.submit_internal_operation(
+                Withdraw(self._name, self._engine.boot_number, sequence)
+            )
 
     def release_undelivered_grant(self, submission: Submission) -> None:
         """Release any lock granted to an acquire without a request id whose outcome was skipped by a snapshot."""
@@ -72,9 +74,9 @@ class OrphanCleaner:
 
     def _release_unused(self, session: str, token: int) -> None:
         if self._table.level >= ATTEMPTS_LEVEL:
-            self._forwarding.propose(ReleaseWithOutcome(session, token, "unused"))
+            self._forwarding.submit_internal_operation(ReleaseWithOutcome(session, token, "unused"))
         else:
-            self._forwarding.propose(Release(session, token))
+            self._forwarding.submit_internal_operation(Release(session, token))
 
     def withdraw_waiters_of_lost_peers(self, members: Collection[str], now_ns: int) -> None:
         """Withdraw, as the leader, the waiters without a request id that were submitted at disconnected nodes.
@@ -92,7 +94,9 @@ class OrphanCleaner:
         ):
             return  # retried in the next housekeeping round
         waiters = self._table.machine.unretryable_waiter_origins(dead, WITHDRAWALS_PER_ROUND_MAX)
-        self._withdrawals = [self._forwarding.propose(Withdraw(*waiter)) for waiter in waiters]
+        self._withdrawals = [
+            self._forwarding.submit_internal_operation(Withdraw(*waiter)) for waiter in waiters
+        ]
 
     def _long_disconnected_peers(self, now_ns: int) -> Iterable[str]:
         for name, since_ns in self._disconnected_since_ns.items():

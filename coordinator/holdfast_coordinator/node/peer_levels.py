@@ -73,7 +73,7 @@ class FormatLevelTracker:
         )
         return packed
 
-    def connected(self, peer: str) -> None:
+    def forget_peer_version(self, peer: str) -> None:
         """Discard a peer's version report, because the peer has reconnected."""
         self._reports.pop(peer, None)
 

@@ -110,7 +110,7 @@ class SubmissionTracker:
         self.admitted.clear()
         return operations
 
-    def forward_again(self) -> None:
+    def mark_outstanding_unsent(self) -> None:
         """Mark all outstanding operations as unsent, so that they are forwarded again."""
         self.forwarded = 0
 
@@ -175,7 +175,7 @@ class SubmissionTracker:
         ended = [sequence for sequence in self.waiting if not is_waiting(sequence)]
         return [self.waiting.pop(sequence) for sequence in ended], orphans
 
-    def abandon(self, submission: Submission) -> OrphanedAcquire | None:
+    def mark_caller_disconnected(self, submission: Submission) -> OrphanedAcquire | None:
         """Mark a submission's caller as disconnected, and return any waiter or unreceived grant to undo."""
         submission.abandoned = True
         outcome = submission.delivered_outcome

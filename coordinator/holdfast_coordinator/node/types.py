@@ -157,7 +157,7 @@ class MemberAddressSource(Protocol):
     def epoch(self) -> int:
         """The version number of the most recently loaded addresses."""
 
-    def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
+    def reload_addresses(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
         """Reload the addresses and return the members that moved, given the currently `connected` peers.
 
         Raises:
@@ -231,7 +231,7 @@ class NodePort(Protocol):
     async def remove_member(self, name: str) -> None:
         """Remove a node from the cluster, or raise `AdminRefused`."""
 
-    async def reload(self) -> int:
+    async def reload_addresses(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
 
     async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
@@ -250,7 +250,7 @@ class NodePort(Protocol):
     def members_revision(self) -> int:
         """A counter, cheap to read, that increases when members are added, removed or moved."""
 
-    def report(self) -> NodeReport:
+    def diagnostic_report(self) -> NodeReport:
         """Return this node's diagnostic report, which reads files and so is too slow for lock requests."""
 
     def session_ref(self, session: str) -> str:

@@ -11,7 +11,7 @@ import os
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from holdfast.reading.certificate_dates import not_after_ms
+from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.table.limits import hash_limits
 from holdfast_coordinator.node.report import CertificateReport, DiskSyncTimes, ProcessHealth
 
@@ -50,7 +50,7 @@ class HealthCollector:
 
         return observe
 
-    def read(self) -> ProcessHealth:
+    def collect(self) -> ProcessHealth:
         """Collect the current health data, reading the certificate files and free disk space."""
         return ProcessHealth(
             syncs=summarize_disk_sync_times(self._syncs),
@@ -115,7 +115,7 @@ def _short_digest(text: str) -> str:
 
 def _read_certificate_expiry(use: str, file: Path) -> CertificateReport:
     try:
-        return CertificateReport(use, str(file), not_after_ms(file))
+        return CertificateReport(use, str(file), earliest_expiry_ms(file))
     except OSError as error:
         return CertificateReport(
             use, str(file), None, error.strerror or "the certificate file cannot be read"

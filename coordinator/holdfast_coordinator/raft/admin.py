@@ -66,7 +66,7 @@ class AdminCommands:
             self._send_to_leader(leader, messages.LeadershipTransferRequest(kernel.term))
         elif not kernel.transfer_leadership():
             raise AdminRefused("conflict", "cannot step down: no other voter is connected")
-        self._scheduler.wake()
+        self._scheduler.schedule_round()
         if not await self._wait_until(
             lambda: self._leader not in (None, leader), STEP_DOWN_TIMEOUT_SECONDS
         ):
@@ -75,14 +75,14 @@ class AdminCommands:
             )
         return self._leader or ""
 
-    async def leave_leadership(self, seconds: float) -> bool:
+    async def hand_over_leadership(self, seconds: float) -> bool:
         """Transfer leadership before a shutdown, and return whether this node no longer leads."""
         kernel = self._scheduler.running_kernel
         if kernel is None or not kernel.is_leader:
             return True
         if not kernel.transfer_leadership():
             return False
-        self._scheduler.wake()
+        self._scheduler.schedule_round()
 
         def has_transfer_ended() -> bool:
             return self._leader not in (None, self._node) or not kernel.is_transferring_leadership
@@ -94,7 +94,7 @@ class AdminCommands:
         kernel, leader = self._require_leader(f"replace {name}")
         registry, network = self._resources.book, self._resources.network
         assert registry is not None  # noqa: S101
-        if name == self._node or (network is not None and name in network.connected):
+        if name == self._node or (network is not None and name in network.connected_peers):
             raise AdminRefused(
                 "conflict",
                 f"{name} is running with its registered data directory; there is nothing to replace",
@@ -112,7 +112,7 @@ class AdminCommands:
             if kernel.is_leader:
                 raise AdminRefused("conflict", "a membership change is in progress; retry shortly")
             self._send_to_leader(leader, messages.AdmitDirectoryRequest(name, directory))
-        self._scheduler.wake()
+        self._scheduler.schedule_round()
 
         def is_admitted() -> bool:
             known = registry.known.get(name)
@@ -143,12 +143,12 @@ class AdminCommands:
         if kernel.is_leader:
             with self._stop_engine_on_failure():
                 kernel.change_members(adds=adds, member=member)
-            self._scheduler.wake()
+            self._scheduler.schedule_round()
         else:
             await self._forward_membership_change(kernel, leader, member, adds=adds)
 
         def is_change_applied() -> bool:
-            configuration = kernel.configuration
+            configuration = kernel.latest_membership
             is_member = member.name in configuration.names
             return is_member == adds and configuration.index <= kernel.applied_index
 
@@ -182,7 +182,7 @@ class AdminCommands:
             detail = f"{self._node} could not take a snapshot; check its log, or try another node"
             raise AdminRefused("conflict", detail)
         header = snapshots.SnapshotHeader(info, resources.config.cluster, installed=False)
-        return snapshots.encode_header(header), store.open(info)
+        return snapshots.encode_header(header), store.open_reader(info)
 
     async def _forward_membership_change(
         self, kernel: Kernel, leader: str, member: Member, *, adds: bool
@@ -215,7 +215,7 @@ class AdminCommands:
 
     def _send_to_leader(self, leader: str, message: Message) -> None:
         network = self._resources.network
-        if network is None or leader not in network.connected:
+        if network is None or leader not in network.connected_peers:
             raise AdminRefused("no_leader", f"leader {leader} cannot be reached; retry later")
         network.send_messages(leader, [message])
 

@@ -28,7 +28,7 @@ class PeerEventDispatcher:
         if (kernel := self._resources.healthy_kernel) is None:
             return
         try:
-            kernel.peer_connected(peer)
+            kernel.on_peer_connected(peer)
             self._host.on_peer_connected(peer)
         except Exception as error:  # noqa: BLE001 - any error stops the engine
             self._fail(error)
@@ -37,7 +37,7 @@ class PeerEventDispatcher:
     def on_disconnected(self, peer: str) -> None:
         """Report a closed peer connection to the kernel."""
         if (kernel := self._resources.healthy_kernel) is not None:
-            kernel.peer_disconnected(peer)
+            kernel.on_peer_disconnected(peer)
             self._wake()
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None:

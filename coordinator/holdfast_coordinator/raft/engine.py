@@ -78,10 +78,10 @@ class Engine:
         self._admin = AdminCommands(self._resources, self._scheduler, self._fail)
 
     @property
-    def boot(self) -> int:
+    def boot_number(self) -> int:
         """A number that increases with every start of this node, or 0 before `start`."""
         directory, registry = self._resources.directory, self._resources.book
-        return 0 if directory is None or registry is None else registry.boot(directory.boot)
+        return 0 if directory is None or registry is None else registry.boot_id(directory.boot)
 
     @property
     def is_leader(self) -> bool:
@@ -147,7 +147,7 @@ class Engine:
     def members_index(self) -> int:
         """The log index of the current membership entry, or 0 for the initial members."""
         kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.configuration.index
+        return 0 if kernel is None else kernel.latest_membership.index
 
     @property
     def seconds_since_last_round(self) -> float:
@@ -163,17 +163,17 @@ class Engine:
     def connected_peers(self) -> frozenset[str]:
         """The peers that have a live, authenticated connection to this node."""
         network = self._resources.network
-        return frozenset() if network is None else network.connected
+        return frozenset() if network is None else network.connected_peers
 
     @property
-    def rejected(self) -> Counter[str]:
+    def rejection_counts(self) -> Counter[str]:
         """Counts of rejected frames and dropped messages from peers, by reason."""
         if self._resources.network is None:
             return Counter()
         return self.stats.frames_rejected + self.stats.kernel.dropped
 
     @property
-    def storage(self) -> StorageStatus:
+    def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics; all zero before `start` and after `stop`."""
         resources = self._resources
         journal, kernel, store = resources.journal, resources.kernel, resources.snapshots
@@ -186,7 +186,7 @@ class Engine:
             log_entries=len(journal),
             snapshot_index=0 if newest is None else newest.index,
             snapshot_bytes=0 if newest is None else newest.length,
-            snapshots=self.stats.snapshots.outcomes(),
+            snapshots=self.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
         )
@@ -198,13 +198,15 @@ class Engine:
             EngineFailure: The configuration, the stored data or the listen address is unusable.
         """
         check_library_compatibility()
-        self.config.check()
+        self.config.validate()
         loop = asyncio.get_running_loop()
         self.failed = loop.create_future()
         dispatcher = PeerEventDispatcher(
-            self._resources, self._host, self._scheduler.wake, self._fail
+            self._resources, self._host, self._scheduler.schedule_round, self._fail
         )
-        self.stats = await self._resources.open(self._host, dispatcher, self._new_nonce)
+        self.stats = await self._resources.recover_and_listen(
+            self._host, dispatcher, self._new_nonce
+        )
         self._scheduler.start(loop, self.stats)
 
     async def stop(self) -> None:
@@ -213,11 +215,11 @@ class Engine:
         self._scheduler.stop()
         await self._resources.close()
 
-    def wake(self) -> None:
+    def request_round(self) -> None:
         """Schedule a round, because the host may have entries to propose."""
-        self._scheduler.wake()
+        self._scheduler.schedule_round()
 
-    def send(self, peer: str, payload: bytes) -> bool:
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Send an application message to a peer, in order on the current connection.
 
         Returns:
@@ -229,14 +231,14 @@ class Engine:
         network, size, limit = self._resources.network, len(payload), self.config.max_entry_bytes
         if size > limit:
             raise ValueError(f"a message of {size} bytes is over the limit of {limit} bytes")
-        if network is None or peer not in network.connected:
+        if network is None or peer not in network.connected_peers:
             return False
         if network.unsent_bytes(peer) + size > SEND_BUFFER_HIGH_BYTES:
             return False
         network.send_application_messages(peer, [payload])
         return True
 
-    def move_peer(
+    def update_peer_address(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
         """Update a peer's addresses without changing the membership."""
@@ -248,9 +250,9 @@ class Engine:
         """Make the leader transfer its leadership, and return the new leader's name."""
         return await self._admin.step_down()
 
-    async def leave_leadership(self, seconds: float) -> bool:
+    async def hand_over_leadership(self, seconds: float) -> bool:
         """Transfer leadership within `seconds`, and return whether this node no longer leads."""
-        return await self._admin.leave_leadership(seconds)
+        return await self._admin.hand_over_leadership(seconds)
 
     async def replace_node(self, name: str) -> None:
         """Admit the new data directory of node `name` in place of its lost one."""

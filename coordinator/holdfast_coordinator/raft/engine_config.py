@@ -61,13 +61,13 @@ class EngineConfig:
     epoch: int = 0
 
     @property
-    def places(self) -> tuple[Member, ...]:
+    def configured_members(self) -> tuple[Member, ...]:
         """The nodes listed in cluster.yml, with their addresses."""
         return tuple(
             [Member(name, raft, self.http.get(name, "")) for name, raft in self.members.items()]
         )
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Validate the names and timeouts, and raise `EngineFailure` if one is invalid."""
         shortest, longest = self.election_ms
         if self.node not in self.members:

@@ -52,7 +52,7 @@ UNFINISHED: Final = PartlyAppliedMarker.UNFINISHED
 class Host(Protocol):
     """The application that proposes and applies log entries: a node, or a test."""
 
-    def next_batch(self, term: int) -> bytes | None:
+    def next_entry_payload(self, term: int) -> bytes | None:
         """Return the payload of the next entry to append in `term`, or None if there is none.
 
         The leader calls this repeatedly within one tick and appends each payload immediately. A payload is never queued
@@ -70,7 +70,7 @@ class Host(Protocol):
             entry counts as applied only when it finishes, and a restart before then applies it from the beginning.
         """
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         """Replace the state machine's state with a snapshot taken after entry `index`, in steps.
 
         The engine calls this at startup and when a leader sends a snapshot. Each step must take at most a few
@@ -88,7 +88,7 @@ class Host(Protocol):
     def on_peer_connected(self, peer: str) -> None:
         """Handle a new connection to a peer; messages sent on an earlier connection may be lost."""
 
-    def on_leader(self, leader: str | None, term: int) -> None:
+    def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term; `leader` is None while no leader is known."""
 
 
@@ -109,7 +109,7 @@ class EnginePort(Protocol):
     """
 
     @property
-    def boot(self) -> int:
+    def boot_number(self) -> int:
         """A number that increases with every start of this node; set before the first `Host.apply`."""
 
     @property
@@ -159,11 +159,11 @@ class EnginePort(Protocol):
         """The peers that have a live, authenticated connection to this node."""
 
     @property
-    def rejected(self) -> Mapping[str, int]:
+    def rejection_counts(self) -> Mapping[str, int]:
         """Counts of rejected frames and dropped messages from peers, by reason."""
 
     @property
-    def storage(self) -> StorageStatus:
+    def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics."""
 
     async def start(self) -> None:
@@ -184,7 +184,7 @@ class EnginePort(Protocol):
     async def remove_member(self, name: str) -> None:
         """Remove a member from the cluster."""
 
-    def move_peer(
+    def update_peer_address(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
         """Update a peer's Raft address and client URL from revision `epoch` of cluster.yml."""
@@ -192,8 +192,8 @@ class EnginePort(Protocol):
     async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
 
-    def wake(self) -> None:
-        """Request a call of `Host.next_batch` soon, if this node is the leader."""
+    def request_round(self) -> None:
+        """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""
 
-    def send(self, peer: str, payload: bytes) -> bool:
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Send an application message; return False if the peer is disconnected or its buffer is full."""

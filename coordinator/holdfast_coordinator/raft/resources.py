@@ -63,7 +63,7 @@ class EngineResources:
         newest = None if self.snapshots is None else self.snapshots.newest
         return 0 if newest is None else newest.index
 
-    async def open(
+    async def recover_and_listen(
         self, host: Host, receiver: NetworkListener, new_nonce: Callable[[int], bytes]
     ) -> EngineStats:
         """Recover the node from its data directory, listen for peers, and return the engine's counters.
@@ -163,7 +163,7 @@ class EngineResources:
                 election_s=(config.election_ms[0] / 1000, config.election_ms[1] / 1000),
                 max_entry_bytes=config.max_entry_bytes,
                 max_uncommitted_entries=config.max_uncommitted_entries,
-                places=config.places,
+                places=config.configured_members,
                 epoch=config.epoch,
             ),
             self.journal,

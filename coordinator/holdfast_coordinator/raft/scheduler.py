@@ -79,7 +79,7 @@ class RoundScheduler:
         self._late_at = now + self._stall_seconds
         self._journal_timer_at = now + JOURNAL_TIMER_SECONDS
         self._is_running = True
-        self.wake()
+        self.schedule_round()
 
     def stop(self) -> None:
         """Stop running rounds and cancel the timer."""
@@ -87,7 +87,7 @@ class RoundScheduler:
         if self._timer is not None:
             self._timer.cancel()
 
-    def wake(self) -> None:
+    def schedule_round(self) -> None:
         """Schedule a round for the next iteration of the event loop."""
         if not self._is_round_scheduled and self._is_running:
             self._is_round_scheduled = True
@@ -110,7 +110,7 @@ class RoundScheduler:
 
     def update_peer_addresses(self, kernel: Kernel) -> None:
         """Pass the kernel's current peers and their addresses to the network."""
-        self._contacts = kernel.contacts
+        self._contacts = kernel.allowed_peers
         if (network := self._resources.network) is not None:
             network.set_members({name: member.raft for name, member in self._contacts.items()})
 
@@ -130,7 +130,7 @@ class RoundScheduler:
             for condition, future in self._waiters:
                 if not future.done() and condition():
                     future.set_result(None)
-            if kernel.contacts is not self._contacts:
+            if kernel.allowed_peers is not self._contacts:
                 self.update_peer_addresses(kernel)
             while kernel.to_disconnect:
                 network.disconnect(kernel.to_disconnect.pop())
@@ -169,7 +169,7 @@ class RoundScheduler:
             until = deadline
         self._late_at = self.last_round_at + max(until - now, 0.0) + self._stall_seconds
         if until <= now:
-            self.wake()
+            self.schedule_round()
             return
         # pysyncobj compares strictly, so a round exactly at the deadline would do nothing.
         self._due_at = until + 0.001
@@ -195,7 +195,7 @@ class RoundScheduler:
             recheck_at = now + BUSY_RECHECK_SECONDS if is_busy else self._due_at
             self._set_timer(now, min(recheck_at, self._due_at))
         else:
-            self.wake()
+            self.schedule_round()
 
     def _run_housekeeping(self, now: float) -> None:
         self._journal_timer_at = now + JOURNAL_TIMER_SECONDS

@@ -34,7 +34,7 @@ def verify(directory: Path, as_json: bool) -> None:
     from holdfast_coordinator import journal_tool
 
     with exit_on_exception(journal_tool.CorruptJournalError):
-        found = journal_tool.verify(directory)
+        found = journal_tool.verify_journal(directory)
     print_verified(directory, found, as_json=as_json)
 
 
@@ -58,7 +58,7 @@ def dump(directory: Path, first: int | None, last: int | None, as_json: bool) ->
     from holdfast_coordinator import journal_tool
 
     with exit_on_exception(journal_tool.CorruptJournalError):
-        for entry in journal_tool.dump(directory, first, last):
+        for entry in journal_tool.iter_log_entries(directory, first, last):
             print_json(entry) if as_json else click.echo(_format_entry(entry))
 
 

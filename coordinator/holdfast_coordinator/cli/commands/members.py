@@ -166,7 +166,7 @@ def apply(
     report_progress = print_notice if as_json else click.echo
     with exit_on_exception(membership.MembershipChangeError):
         surplus = asyncio.run(
-            membership.reconcile_over_http(
+            membership.reconcile_members_over_http(
                 config.cluster_id, wanted, urls, wait_seconds, report_progress, removes=removes
             )
         )
@@ -186,7 +186,7 @@ async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
         view = await _fetch_cluster_status_or_exit(endpoints)
         if view is not None and any(m["name"] == node and m.get("votes") for m in view["nodes"]):
             return True
-        if not await timer.wait():
+        if not await timer.wait_for_next_poll():
             return False
 
 

@@ -98,7 +98,7 @@ def _find_or_create_config(explicit_path: Path | None) -> Path:
         return explicit_path
     here = Path(config_loading.CONFIG_FILE_NAME)
     try:
-        return here if here.exists() else default_file.ensure_config_in(DATA_FOLDER)
+        return here if here.exists() else default_file.ensure_default_config(DATA_FOLDER)
     except OSError as error:
         fail(
             f"{DATA_FOLDER}: {error.strerror}; holdfast up keeps its data there, so run it in a writable directory",

@@ -26,7 +26,7 @@ _log = structlog.get_logger("holdfast.audit")
 
 
 @contextlib.contextmanager
-def audit_request(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
+def log_audit_line_on_exit(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
     """Write an audit log line when the block exits, including any fields added to the yielded dict.
 
     The logged outcome is `done`, the code of a raised `Problem`, or `unknown_outcome` after any other exception or a

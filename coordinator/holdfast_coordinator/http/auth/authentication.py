@@ -16,7 +16,7 @@ from holdfast.wire import Code
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry
 from holdfast_coordinator.config.certificates import subject_alt_names
 from holdfast_coordinator.http.auth import rights
-from holdfast_coordinator.http.auth.audit import audit_request
+from holdfast_coordinator.http.auth.audit import log_audit_line_on_exit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -59,7 +59,7 @@ def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
             request[IDENTITY_REQUEST_KEY] = identity
             rule = rights.ROUTE_ACCESS_RULES.get(call)
             if rule is not None and rule.audited:
-                with audit_request(identity, call) as request[AUDIT_REQUEST_KEY]:
+                with log_audit_line_on_exit(identity, call) as request[AUDIT_REQUEST_KEY]:
                     rights.authorize(identity, call)
                     return await handler(request)
             rights.authorize(identity, call)

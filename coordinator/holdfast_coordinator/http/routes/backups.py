@@ -57,7 +57,7 @@ class BackupHandlers:
             )
         self._is_sending = True
         try:
-            await self._context.barrier()
+            await self._context.wait_for_linearizable_read()
             with translate_admin_refusal():
                 head, payload = await self._context.node.open_backup()
             with contextlib.closing(payload):
@@ -77,7 +77,7 @@ class BackupHandlers:
                 await stream.send(piece)
                 offset += len(piece)
                 await asyncio.sleep(0)
-            await stream.finish(b"")
+            await stream.send_last_chunk(b"")
         except SlowReaderError:
             stream.abort()
         return stream.response

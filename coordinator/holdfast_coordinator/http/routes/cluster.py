@@ -18,7 +18,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     define_post_route,
     parse_query,
     read_body,
-    read_body_only,
+    read_body_rejecting_query,
 )
 from holdfast_coordinator.http.routes.report_views import (
     NodeReportView,
@@ -87,7 +87,7 @@ class ClusterHandlers:
 
     async def replace_node(self, request: web.Request) -> web.Response:
         """Allow a cluster member to rejoin with a new data directory."""
-        body = await read_body_only(request, bodies.decode_replace)
+        body = await read_body_rejecting_query(request, bodies.decode_replace)
         names = [member.name for member in self._context.node.status().nodes]
         if body.node not in names:
             raise bad_request(
@@ -102,7 +102,7 @@ class ClusterHandlers:
         """Reload the other nodes' addresses from the configuration and respond with their epoch."""
         parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
-            epoch = await self._context.node.reload()
+            epoch = await self._context.node.reload_addresses()
         return build_response(request, views.ConfigReloadedView(epoch))
 
     async def get_openapi_document(self, request: web.Request) -> web.Response:
@@ -137,7 +137,7 @@ async def read_node_report(context: HandlerContext) -> NodeReportView:
     node = context.node
     machine = await node.readable_table()
     return build_node_report_view(
-        node.status(), node.report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
+        node.status(), node.diagnostic_report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
     )
 
 

@@ -94,7 +94,7 @@ class EventHandlers:
             gone = await self._build_final_event(
                 "slow_reader", "the client read events too slowly; reconnect with Last-Event-ID"
             )
-        await stream.finish(encode_event("gone", gone, None))
+        await stream.send_last_chunk(encode_event("gone", gone, None))
         return stream.response
 
     async def _send_events(
@@ -110,7 +110,7 @@ class EventHandlers:
         next_heartbeat_at = loop.time() + heartbeat_seconds
         while not watchers.stopping:
             try:
-                records = await watchers.read(after)
+                records = await watchers.read_events_after(after)
             except NoLongerKept:
                 detail = "unread events were dropped from the event log; read the locks again and start a new watch"
                 return await self._build_final_event("no_longer_kept", detail)
@@ -145,7 +145,7 @@ async def resolve_start_revision(context: HandlerContext, after: int | None) -> 
     event_log = (await context.node.readable_table()).event_log
     if after is not None and after > event_log.last_revision:
         # Either this node lags behind the client's previous node, or the revision is from another cluster.
-        event_log = (await context.barrier()).event_log
+        event_log = (await context.wait_for_linearizable_read()).event_log
     return validate_start_revision(event_log, after)
 
 

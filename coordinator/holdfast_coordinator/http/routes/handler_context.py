@@ -100,7 +100,7 @@ class HandlerContext:
             problem.cycle = redact_deadlock_cycle(identity, problem.cycle)
         return problem
 
-    async def barrier(self) -> Machine:
+    async def wait_for_linearizable_read(self) -> Machine:
         """Wait until this node has caught up with the leader, and return the lock table for a linearizable read.
 
         The table must be read before the next `await`. A failed read has no effect, so the `Problem` is never
@@ -126,12 +126,12 @@ class HandlerContext:
         finally:
             self.time_slices.charge_time(self.metrics.now() - began)
 
-    async def scan(
+    async def scan_in_slices(
         self, scan: P, consistency: queries.Consistency, build_page: Callable[[Machine, P], S]
     ) -> S:
         """Run a lock table scan in time slices, and build the result page in the same slice as the last step."""
         if consistency == "linearizable":
-            await self.barrier()
+            await self.wait_for_linearizable_read()
 
         def step(machine: Machine) -> S | None:
             return build_page(machine, scan) if scan.step(machine.state) else None
@@ -144,14 +144,17 @@ class HandlerContext:
         """Return `view`, marked with this node's lag if the read was local."""
         return views.mark_as_local_read(view, self.node.lag_ms) if consistency == "local" else view
 
-    async def read(
+    async def respond_with_table_read(
         self,
         request: web.Request,
         consistency: queries.Consistency,
         read_table: Callable[[Machine], S],
     ) -> web.Response:
         """Respond with a quick read of the lock table, either linearizable or local and marked with its staleness."""
-        machine = await (self.node.readable_table() if consistency == "local" else self.barrier())
+        if consistency == "local":
+            machine = await self.node.readable_table()
+        else:
+            machine = await self.wait_for_linearizable_read()
         return build_response(request, self.add_lag_if_local_read(read_table(machine), consistency))
 
 
@@ -177,7 +180,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
-async def read_body_only(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body_rejecting_query(request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
         parse_query(request, queries.NO_PARAMETERS)

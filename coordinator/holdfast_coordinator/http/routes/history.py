@@ -72,7 +72,7 @@ class HistoryHandlers:
             return redact_explanation(identity, view)
 
         if consistency == "linearizable":
-            await context.barrier()
+            await context.wait_for_linearizable_read()
         found = await context.run_in_time_slice(explanation)
         return build_response(request, context.add_lag_if_local_read(found, consistency))
 
@@ -86,9 +86,11 @@ class HistoryHandlers:
         identity = get_identity(request)
         authorize(identity, "GET /v1/history", (read.key,))
         if consistency == "linearizable":
-            await context.barrier()
+            await context.wait_for_linearizable_read()
         search = HistorySearch(read)
-        while not await context.run_in_time_slice(lambda machine: search.step(machine.event_log)):
+        while not await context.run_in_time_slice(
+            lambda machine: search.scan_blocks(machine.event_log)
+        ):
             pass
         event_log = (await node.readable_table()).event_log
         first, last = event_log.first_revision, event_log.last_revision
@@ -97,7 +99,7 @@ class HistoryHandlers:
             for each in search.found
         ]
         late = context.late_writes.find_recent(
-            lambda each: each.key == read.key and read.includes(each.wall_ms)
+            lambda each: each.key == read.key and read.includes_time(each.wall_ms)
         )
         page = history_views.HistoryPage(read.key, records, search.following, first, last, late)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
@@ -109,7 +111,7 @@ class HistoryHandlers:
         because a fast reader causes no pauses and converting a full log takes about one election timeout.
         """
         after = queries.parse_after_revision(parse_query(request, queries.EXPORT_PARAMETERS)) or 0
-        event_log = (await self._context.barrier()).event_log
+        event_log = (await self._context.wait_for_linearizable_read()).event_log
         if after + 1 < event_log.first_revision and after > 0:
             detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"
             raise Problem(Code.NO_LONGER_KEPT, detail, first_revision=event_log.first_revision)
@@ -121,7 +123,7 @@ class HistoryHandlers:
                 piece := await self._context.run_in_time_slice(lambda _: next(pieces, None))
             ) is not None:
                 await stream.send(piece)
-            await stream.finish(b"")
+            await stream.send_last_chunk(b"")
         except SlowReaderError:
             stream.abort()
         return stream.response

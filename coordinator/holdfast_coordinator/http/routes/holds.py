@@ -15,7 +15,7 @@ from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.routes.handler_context import (
     build_response,
     define_post_route,
-    read_body_only,
+    read_body_rejecting_query,
 )
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class SessionAndHoldHandlers:
         decode = Decoder(call.body).decode
 
         async def handle(request: web.Request) -> web.Response:
-            body = await read_body_only(request, decode)
+            body = await read_body_rejecting_query(request, decode)
             operation = call.operation(body, context.new_session, context.machine_limits)
             outcome = await context.submit(get_identity(request), operation, call.success)
             return build_response(request, call.answer(outcome), call.status)

@@ -28,7 +28,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     build_response,
     define_post_route,
     parse_query,
-    read_body_only,
+    read_body_rejecting_query,
     read_query_or_body,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
@@ -67,7 +67,7 @@ class LockHandlers:
     async def acquire(self, request: web.Request) -> web.Response:
         """Acquire a lock for the client, waiting if requested, and respond with the grant."""
         context = self._context
-        body = await read_body_only(request, bodies.decode_acquire)
+        body = await read_body_rejecting_query(request, bodies.decode_acquire)
         operation = operations.parse_acquire_request(
             body, context.new_session, context.machine_limits
         )
@@ -95,7 +95,7 @@ class LockHandlers:
     async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""
         report = operations.validate_stale_write_report(
-            await read_body_only(request, bodies.decode_late_write)
+            await read_body_rejecting_query(request, bodies.decode_late_write)
         )
         authorize(get_identity(request), "POST /v1/locks/late-write", (report.key,))
         self._context.late_writes.record_report(report)
@@ -106,8 +106,8 @@ class LockHandlers:
     async def force_release(self, request: web.Request) -> web.Response:
         """Release another client's lock on behalf of an operator."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
-        operation = operations.force_release(
-            await read_body_only(request, bodies.decode_force_release)
+        operation = operations.parse_force_release_request(
+            await read_body_rejecting_query(request, bodies.decode_force_release)
         )
         audit_fields.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
@@ -124,7 +124,7 @@ class LockHandlers:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
         operation = operations.parse_resolve_request(
-            await read_body_only(request, bodies.decode_resolve)
+            await read_body_rejecting_query(request, bodies.decode_resolve)
         )
         audit_fields.update(
             operator=operation.operator, reason=operation.reason, tokens=[operation.token]
@@ -158,7 +158,9 @@ class LockHandlers:
         if isinstance(read, operations.SingleLockQuery):
             key = read.key
             authorize(identity, "GET /v1/locks", (key,))
-            return await context.read(request, consistency, lambda machine: state(machine, key))
+            return await context.respond_with_table_read(
+                request, consistency, lambda machine: state(machine, key)
+            )
 
         def page(machine: Machine, scan: KeyPageScan) -> views.LockPage:
             locks: list[views.LockState] = []
@@ -173,7 +175,7 @@ class LockHandlers:
         scan = KeyPageScan(
             IN_USE, get_readable_prefixes(identity, read.prefix), read.after, read.limit
         )
-        return build_response(request, await context.scan(scan, consistency, page))
+        return build_response(request, await context.scan_in_slices(scan, consistency, page))
 
     async def check_token_holds_lock(self, request: web.Request) -> web.Response:
         """Respond with whether a fencing token belongs to a current holder of the lock."""
@@ -181,7 +183,7 @@ class LockHandlers:
         consistency = queries.parse_consistency(values)
         key, token = queries.parse_token_check_query(values)
         authorize(get_identity(request), "GET /v1/locks/check", (key,))
-        return await self._context.read(
+        return await self._context.respond_with_table_read(
             request,
             consistency,
             lambda machine: views.TokenCheckView(machine.is_key_held_by_token(key, token)),
@@ -204,4 +206,4 @@ class LockHandlers:
             return views.ClosedPage(closed, scan.following)
 
         scan = KeyPageScan(closed_key_filter(read.by), prefixes, read.after, read.limit)
-        return build_response(request, await context.scan(scan, consistency, page))
+        return build_response(request, await context.scan_in_slices(scan, consistency, page))

@@ -18,7 +18,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
-    read_body_only,
+    read_body_rejecting_query,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
@@ -41,7 +41,7 @@ class MembershipHandlers:
 
     async def add_member(self, request: web.Request) -> web.Response:
         """Validate a new node's name and addresses, and add the node to the cluster."""
-        body = await read_body_only(request, bodies.decode_add_member)
+        body = await read_body_rejecting_query(request, bodies.decode_add_member)
         if not is_valid_name(body.node):
             raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         try:
@@ -56,7 +56,7 @@ class MembershipHandlers:
 
     async def remove_member(self, request: web.Request) -> web.Response:
         """Remove the named node from the cluster."""
-        body = await read_body_only(request, bodies.decode_remove_member)
+        body = await read_body_rejecting_query(request, bodies.decode_remove_member)
         if not is_valid_name(body.node):
             raise bad_request("node", f"is not a valid node name: {NAME_RULE}")
         get_audit_fields(request).update(node=body.node)

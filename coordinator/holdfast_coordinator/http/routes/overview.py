@@ -88,7 +88,7 @@ class OverviewHandlers:
             late = context.late_writes.find_recent(lambda each: each.key.startswith(prefixes))
             return TopLocks([builder.describe_lock(key) for key in scan.keys], late)
 
-        return build_response(request, await context.scan(scan, consistency, page))
+        return build_response(request, await context.scan_in_slices(scan, consistency, page))
 
     async def get_wait_chain(self, request: web.Request) -> web.Response:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
@@ -107,7 +107,7 @@ class OverviewHandlers:
             ]
             return WaitChain(key, seen, is_cycle)
 
-        return await self._context.read(request, consistency, read_table)
+        return await self._context.respond_with_table_read(request, consistency, read_table)
 
     async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""
@@ -130,10 +130,10 @@ class OverviewHandlers:
 
         if is_listing:
             scan = TopSessionsSearch(matches, read.limit)
-            return build_response(request, await context.scan(scan, consistency, page))
+            return build_response(request, await context.scan_in_slices(scan, consistency, page))
         if read.session_ref is not None and read.session_ref not in self._refs:
             scan = TopSessionsSearch(matches, 1, SESSION_REFS_PER_STEP)
-            return build_response(request, await context.scan(scan, consistency, page))
+            return build_response(request, await context.scan_in_slices(scan, consistency, page))
 
         def read_table(machine: Machine) -> SessionRows:
             name = self._refs.get(read.session_ref or "")
@@ -144,7 +144,7 @@ class OverviewHandlers:
                 machine, identity, () if name is None else (name,), shown_max
             )
 
-        return await context.read(request, consistency, read_table)
+        return await context.respond_with_table_read(request, consistency, read_table)
 
     def _build_session_rows(
         self, machine: Machine, identity: Identity, names: Iterable[str], shown_max: int

@@ -40,7 +40,7 @@ from holdfast_coordinator.http.server.fast_path import (
     InFlightCounter,
 )
 from holdfast_coordinator.http.server.metrics import Metrics
-from holdfast_coordinator.http.server.rate_limits import RateLimiter, label_tenants
+from holdfast_coordinator.http.server.rate_limits import RateLimiter, tenant_label_map
 from holdfast_coordinator.http.stream.connection import StreamContext
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
@@ -111,7 +111,7 @@ def create_app(
     metrics = metrics or Metrics()
     metrics.register_node(node)
     machine_limits = machine_limits or Limits()
-    metrics.quota_labels = metrics.quota_labels or label_tenants(machine_limits.quotas, rates)
+    metrics.quota_labels = metrics.quota_labels or tenant_label_map(machine_limits.quotas, rates)
     context = HandlerContext(node, metrics, machine_limits, limits, new_session)
     watchers = WatcherRegistry(node)
     metrics.open_watchers.set_function(lambda: watchers.count)

@@ -43,7 +43,7 @@ class StreamTimeouts:
 class SlowReaderError(Exception):
     """A timeout while waiting for the client to read a streamed response.
 
-    The handler must then call `ChunkedResponse.finish` or `ChunkedResponse.abort`.
+    The handler must then call `ChunkedResponse.send_last_chunk` or `ChunkedResponse.abort`.
     """
 
 
@@ -77,7 +77,7 @@ class ChunkedResponse:
             ):
                 raise SlowReaderError
 
-    async def finish(self, last: bytes) -> None:
+    async def send_last_chunk(self, last: bytes) -> None:
         """Send a short final chunk and end the response, aborting the connection if the client does not read in time."""
         if not await self._wait_with_timeout(self._write_last_chunk(last, self._stalled_write)):
             self.abort()

@@ -196,7 +196,7 @@ class _NodeMetricsCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         status = self._node.status()
         storage = status.storage
-        report = self._node.report()
+        report = self._node.diagnostic_report()
         counts = self._node.machine.counts()
         event_log = self._node.machine.event_log
         text = "Always 1; the label gives the Holdfast version."

@@ -44,7 +44,7 @@ class RateLimiter:
         now = self._now()
         matching = [bucket for bucket in self._buckets if bucket.applies_to(keys, owner)]
         for bucket in matching:
-            missing_seconds = bucket.refill(now)
+            missing_seconds = bucket.refill_and_get_wait(now)
             if missing_seconds > 0:
                 rate = bucket.rate
                 raise Problem(
@@ -70,7 +70,7 @@ def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire
     rates.consume_token(operation.keys, owner)
 
 
-def label_tenants(quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]) -> dict[str, str]:
+def tenant_label_map(quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]) -> dict[str, str]:
     """Assign each tenant a number as its metric label, to hide key prefixes and owners."""
     tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
     return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
@@ -89,7 +89,7 @@ class _TokenBucket:
         prefix = self.rate.prefix
         return any(key.startswith(prefix) for key in keys)
 
-    def refill(self, now: float) -> float:
+    def refill_and_get_wait(self, now: float) -> float:
         """Refill the token bucket and return the seconds until a token is available, or 0."""
         per_second = self.rate.acquires_per_second
         self.tokens = min(self._capacity, self.tokens + (now - self._filled_at) * per_second)

@@ -106,7 +106,7 @@ class EventWatch:
         """
         watchers = self._watchers
         while not watchers.stopping:
-            records = await watchers.read(after)
+            records = await watchers.read_events_after(after)
             events: list[Any] = []
             for record in records:
                 keys = [key for key in record.keys if key.startswith(self._prefixes)]

@@ -73,7 +73,7 @@ class WatcherRegistry:
             finally:
                 self._waiting.pop(woken, None)
 
-    async def read(self, after: int) -> list[EventRecord]:
+    async def read_events_after(self, after: int) -> list[EventRecord]:
         """Return the next batch of event records after revision `after`, which may be empty.
 
         Only one packed block is read per event loop iteration. Time 0: another node dies and its 1,000 watchers move

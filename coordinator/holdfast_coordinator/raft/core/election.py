@@ -75,14 +75,14 @@ class Election:
     # Election timing.
 
     @property
-    def is_due(self) -> bool:
+    def is_election_due(self) -> bool:
         """Whether the next tick would begin an election."""
         replica, raft = self._replica, self._replica.raft
         return (
             raft.state != pysyncobj_adapter.LEADER
             and raft.election_deadline < replica.clock()
             and replica.voter_set.is_voter
-            and bool(replica.connected or not replica.voter_set.others)
+            and bool(replica.connected or not replica.voter_set.other_voters)
         )
 
     def random_timeout(self) -> float:
@@ -92,7 +92,7 @@ class Election:
             shortest, longest = (fraction * shortest for fraction in EARLY_RETRY_TIMEOUT_FRACTIONS)
         return shortest + (longest - shortest) * self._replica.rng.random()
 
-    def postpone(self) -> None:
+    def postpone_election(self) -> None:
         """Postpone the next election until at least one election timeout from now."""
         raft = self._replica.raft
         raft.election_deadline = max(
@@ -102,7 +102,7 @@ class Election:
     def on_leader_connected(self) -> None:
         """Cancel an early election, because the leader has reconnected."""
         self._early_election_until = float("-inf")
-        self.postpone()
+        self.postpone_election()
 
     def on_leader_disconnected(self) -> None:
         """Schedule an early election and end the disconnected leader's lease.
@@ -167,7 +167,7 @@ class Election:
         """Start a pre-vote when the election timeout expires, and allow an election only after winning it."""
         self.may_start = False
         replica, raft = self._replica, self._replica.raft
-        is_alone = not replica.voter_set.others
+        is_alone = not replica.voter_set.other_voters
         can_campaign = (
             (is_alone or replica.connected)
             and replica.voter_set.is_voter
@@ -176,13 +176,13 @@ class Election:
         if not raft.is_leader and not can_campaign:
             if raft.election_deadline < replica.clock():
                 raft.leader_node = None
-                self.postpone()
+                self.postpone_election()
             return
         if self._transfer_term == raft.term + 1 and not raft.is_leader and raft.connected:
             self.may_start = True
             raft.election_deadline = 0.0  # overrides heartbeats received since the request (D36)
             return
-        if is_alone or not self.is_due:
+        if is_alone or not self.is_election_due:
             self.may_start = is_alone
             return
         term = raft.term + 1
@@ -196,11 +196,11 @@ class Election:
         self._pre_voters = message_filter.VoteTally()
         self._notify_host_of_leader_change()
         _, index, last_term = replica.journal[-1]
-        for peer in sorted(replica.connected & replica.voter_set.others):
+        for peer in sorted(replica.connected & replica.voter_set.other_voters):
             replica.send(peer, messages.PreVoteRequest(term, index, last_term))
 
     def _has_pre_vote_quorum(self, term: int) -> bool:
-        return self._replica.voter_set.has_quorum_with(self._pre_voters.names(term))
+        return self._replica.voter_set.has_quorum_with(self._pre_voters.voter_names(term))
 
     def request_vote(self, peer: str, message: dict[str, Any]) -> None:
         """Send pysyncobj's vote request to a peer."""
@@ -216,7 +216,7 @@ class Election:
         raft = self._replica.raft
         if vote.term != self._pre_vote_term or vote.term != raft.term + 1 or raft.is_leader:
             return self._replica.count_dropped_message("pre-vote without a question")
-        self._pre_voters.add(vote.term, peer)
+        self._pre_voters.record_vote(vote.term, peer)
         if self._has_pre_vote_quorum(vote.term):
             raft.election_deadline = 0.0
 
@@ -227,7 +227,7 @@ class Election:
             return self._replica.count_dropped_message("vote without a candidate")
         if peer not in self._replica.voter_set.voters:
             return self._replica.count_dropped_message("vote of a node that has none")
-        if not self._voters.add(vote.term, peer):
+        if not self._voters.record_vote(vote.term, peer):
             return self._replica.count_dropped_message("second vote of one node")
         self._replica.port.deliver(peer, {"type": "response_vote", "term": vote.term})
 

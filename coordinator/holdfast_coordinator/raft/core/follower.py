@@ -93,7 +93,7 @@ class Follower:
                 ack = Ack(replica.raft.term, plan.next_index, False, True, append.stamp)
                 replica.send(peer, ack)
 
-    def acknowledge(self, peer: str, message: dict[str, Any]) -> None:
+    def queue_ack(self, peer: str, message: dict[str, Any]) -> None:
         """Queue pysyncobj's acknowledgement of an append, adding the term and the append's timestamp."""
         term, next_index = self._replica.raft.term, message["next_node_idx"]
         success, reset = bool(message["success"]), bool(message["reset"])
@@ -121,7 +121,7 @@ class Follower:
             self._last_ack = peer, message, replica.clock()
         return True
 
-    def peer_disconnected(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Forget the commit index and acknowledgement last exchanged with a disconnected peer."""
         if peer == self._leader_commit[1]:
             self._leader_commit = -1, "", 0

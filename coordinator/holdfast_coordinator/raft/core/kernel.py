@@ -89,7 +89,7 @@ class Kernel:
         """Removed or replaced peers whose connections the caller must close."""
         self.change_responses: dict[int, messages.MemberChangeResponse | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
-        restored = None if snapshots is None else recovery.recover(journal, snapshots)
+        restored = None if snapshots is None else recovery.recover_from_snapshot(journal, snapshots)
         members = None
         if restored is not None:
             members, state = split_snapshot_payload(restored.payload)
@@ -148,7 +148,7 @@ class Kernel:
         return self._raft.term
 
     @property
-    def contacts(self) -> Mapping[str, Member]:
+    def allowed_peers(self) -> Mapping[str, Member]:
         """The peers that this node may connect to; replaced by a new object on every change."""
         return self._membership.contacts
 
@@ -184,7 +184,7 @@ class Kernel:
         )
 
     @property
-    def configuration(self) -> Configuration:
+    def latest_membership(self) -> Configuration:
         """The latest cluster membership in the log, committed or not."""
         return self._replica.configuration
 
@@ -220,7 +220,7 @@ class Kernel:
     @property
     def is_election_due(self) -> bool:
         """Whether the next tick would begin an election."""
-        return self._election.is_due
+        return self._election.is_election_due
 
     @property
     def is_transferring_leadership(self) -> bool:
@@ -229,28 +229,28 @@ class Kernel:
 
     # Inputs from the engine.
 
-    def peer_connected(self, peer: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Register a new connection to a peer; messages on an earlier connection may be lost."""
         self._set_clock_and_mark_tick_due()
         if peer in self._replica.connected:
-            self.peer_disconnected(peer)
+            self.on_peer_disconnected(peer)
         self._membership.register_peer(peer)
         self._replica.connected.add(peer)
         self._replica.port.mark_connected(peer)
         self._raft.replicate_soon()
         if peer == self.leader:
             self._election.on_leader_connected()
-        self._admission.peer_connected(peer)
-        self._membership.peer_connected(peer)
+        self._admission.on_peer_connected(peer)
+        self._membership.on_peer_connected(peer)
 
-    def peer_disconnected(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Register a closed connection, and discard the messages queued for that peer."""
         self._set_clock_and_mark_tick_due()
         replica = self._replica
         replica.connected.discard(peer)
-        self._replication.peer_disconnected(peer)
+        self._replication.on_peer_disconnected(peer)
         replica.port.mark_disconnected(peer)
-        self._follower.peer_disconnected(peer)
+        self._follower.on_peer_disconnected(peer)
         replica.outbox = [item for item in replica.outbox if item[0] != peer]
         if peer == self.leader:
             self._election.on_leader_disconnected()
@@ -258,12 +258,12 @@ class Kernel:
     def pause_peer(self, peer: str) -> None:
         """Pause replication to a peer whose send buffer is full."""
         if peer in self._replica.connected:
-            self._replication.block_peer(peer)
+            self._replication.pause_peer(peer)
 
     def resume_peer(self, peer: str) -> None:
         """Resume replication to a peer whose send buffer has drained."""
         pysyncobj_adapter.set_clock(self._clock)
-        if self._replication.unblock_peer(peer):
+        if self._replication.resume_peer(peer):
             self._is_tick_due = True
 
     def receive(self, peer: str, message: messages.Message) -> bool:
@@ -308,7 +308,7 @@ class Kernel:
                 if message.number in self.change_responses:
                     self.change_responses[message.number] = message
             case messages.SnapshotOffer() | messages.SnapshotChunk():
-                self._installer.on_snapshot(peer, message)
+                self._installer.on_snapshot_message(peer, message)
             case messages.SnapshotResponse():
                 self._replication.on_snapshot_response(peer, message)
         self._notify_host_of_leader_change()
@@ -327,7 +327,7 @@ class Kernel:
         self._library_ticks_at = now + self.config.heartbeat_s
         self._set_clock_and_mark_tick_due()
         self._notify_host_of_leader_change()
-        self._installer.advance()
+        self._installer.load_next_part()
         self._election.pre_vote_if_due()
         self._replication.update_commit_notice_due()
         raft.doTick(0)
@@ -365,23 +365,23 @@ class Kernel:
             if not raft.voters and raft.commit_index < self.last_index:
                 return 0.0  # the only voter commits its durable entries in the next tick
             return min(self._replication.commit_notice_deadline, raft.heartbeat_at)
-        if self._replica.connected or raft.leader_node or not self._replica.voter_set.others:
+        if self._replica.connected or raft.leader_node or not self._replica.voter_set.other_voters:
             return raft.election_deadline
         return None
 
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
-        self._election.postpone()
+        self._election.postpone_election()
 
     def propose_directory_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
         self._set_clock_and_mark_tick_due()
-        return self._admission.propose(node, directory)
+        return self._admission.propose_admission(node, directory)
 
     def change_members(self, *, adds: bool, member: Member) -> None:
         """Append a log entry that adds a learner or removes a member, or raise `AdminRefused`."""
         self._set_clock_and_mark_tick_due()
-        self._membership.change(adds=adds, member=member)
+        self._membership.propose_change(adds=adds, member=member)
 
     def update_member_address(self, member: Member, epoch: int) -> None:
         """Update a member's addresses from revision `epoch` of cluster.yml."""
@@ -424,7 +424,7 @@ class Kernel:
     def _propose_entries_if_leader(self) -> None:
         self._notify_host_of_leader_change()
         if self._raft.is_leader:
-            self._replication.propose()
+            self._replication.append_pending_entries()
         else:
             self._replication.commit_notice_deadline = float("inf")
 
@@ -437,9 +437,9 @@ class Kernel:
         """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
         match message["type"]:
             case "append_entries" if "entries" in message:
-                self._replication.send_append(peer, message)
+                self._replication.queue_append(peer, message)
             case "next_node_idx":
-                self._follower.acknowledge(peer, message)
+                self._follower.queue_ack(peer, message)
             case "request_vote":
                 self._election.request_vote(peer, message)
             case "response_vote":
@@ -465,7 +465,7 @@ class Kernel:
         self._replication.cancel_snapshot_transfers()
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1
-        self._replica.host.on_leader(name, term)
+        self._replica.host.on_leader_change(name, term)
 
 
 def _deliver_by_peer(

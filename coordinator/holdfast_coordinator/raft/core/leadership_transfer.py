@@ -75,5 +75,5 @@ class LeadershipTransfer:
     def _choose_target(self) -> str | None:
         """Return the connected voter with the highest match index, or None."""
         matches, peers = self._replica.raft.match_index, self._replica.peers
-        connected = sorted(self._replica.connected & self._replica.voter_set.others)
+        connected = sorted(self._replica.connected & self._replica.voter_set.other_voters)
         return max(connected, key=lambda name: matches[peers[name]], default=None)

@@ -137,7 +137,7 @@ class VoteTally:
         self._term = -1
         self._names: set[str] = set()
 
-    def add(self, term: int, name: str) -> bool:
+    def record_vote(self, term: int, name: str) -> bool:
         """Record a vote, and return whether it is the first from node `name` in `term`."""
         if term != self._term:
             self._term, self._names = term, set()
@@ -146,6 +146,6 @@ class VoteTally:
         self._names.add(name)
         return True
 
-    def names(self, term: int) -> frozenset[str]:
+    def voter_names(self, term: int) -> frozenset[str]:
         """Return the names of the nodes that voted in `term`."""
         return frozenset(self._names if term == self._term else ())

@@ -296,7 +296,7 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
                 break
         return batch
 
-    def reconfigure(self, voters: set[Peer], others: set[Peer]) -> None:
+    def set_voters_and_learners(self, voters: set[Peer], others: set[Peer]) -> None:
         """Set the other voters, and the learners (`others`), which pysyncobj calls readonly nodes.
 
         The library's own membership changes stay disabled: they let a new node vote immediately, and let two changes

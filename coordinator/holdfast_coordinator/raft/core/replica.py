@@ -123,7 +123,7 @@ class Replica:
         """Count a discarded message under `reason`, which is a metric label."""
         self.stats.dropped[reason] += 1
 
-    def append(self, command: bytes) -> int:
+    def append_internal_entry(self, command: bytes) -> int:
         """Append an internal entry to the leader's log, sync it to disk, and return its index.
 
         Without the sync, a leader that is the only voter would commit the entry before it is durable (D5).
@@ -138,7 +138,7 @@ class Replica:
         removal = self.configuration
         return self.raft.commit_index < removal.index <= index and peer not in removal.names
 
-    def new_stamp(self) -> int:
+    def next_timestamp(self) -> int:
         """Return a strictly increasing timestamp in microseconds, which links a response to its request."""
         self.stamp = max(self.stamp + 1, int(self.clock() * 1_000_000))
         return self.stamp

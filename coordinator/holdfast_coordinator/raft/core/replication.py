@@ -75,7 +75,7 @@ class Replication:
 
     # Appends.
 
-    def send_append(self, peer: str, message: dict[str, Any]) -> None:
+    def queue_append(self, peer: str, message: dict[str, Any]) -> None:
         """Queue an append or heartbeat from pysyncobj, subject to flow control."""
         entries, replica = message["entries"], self._replica
         if entries and replica.is_entry_withheld(peer, entries[-1][1]):
@@ -88,7 +88,7 @@ class Replication:
             message["commit_index"],
             message["prevLogIdx"],
             message["prevLogTerm"],
-            replica.new_stamp(),
+            replica.next_timestamp(),
             tuple([(term, command) for command, _, term in entries]),
         )
         self._appends.append((peer, append))
@@ -116,12 +116,12 @@ class Replication:
             replica.port.mark_connected(peer)
         self._deferred.clear()
 
-    def block_peer(self, peer: str) -> None:
+    def pause_peer(self, peer: str) -> None:
         """Pause replication to a peer whose send buffer is full."""
         self._blocked.add(peer)
         self._replica.port.mark_disconnected(peer)
 
-    def unblock_peer(self, peer: str) -> bool:
+    def resume_peer(self, peer: str) -> bool:
         """Resume replication to a peer whose send buffer has drained; return False if it was not blocked."""
         if peer not in self._blocked:
             return False
@@ -130,7 +130,7 @@ class Replication:
         self._replica.raft.replicate_soon()
         return True
 
-    def peer_disconnected(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Discard a disconnected peer's queued appends, snapshot transfer and flow control state."""
         for peers in (self._paused, self._blocked, self._deferred):
             peers.discard(peer)
@@ -200,7 +200,7 @@ class Replication:
             term=replica.raft.term,
             first_index=replica.journal[0][1],
             now=replica.clock(),
-            new_stamp=replica.new_stamp,
+            new_stamp=replica.next_timestamp,
         )
         if offer is not None:
             replica.send(peer, offer)
@@ -220,7 +220,7 @@ class Replication:
         if self._admission.can_count_ack(peer, raft.match_index[node]):
             raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
         for chunk in self._snapshots.next_chunks(
-            peer, response, term=raft.term, new_stamp=replica.new_stamp
+            peer, response, term=raft.term, new_stamp=replica.next_timestamp
         ):
             replica.send(peer, chunk)
         return None
@@ -228,7 +228,7 @@ class Replication:
     def cancel_snapshot_transfers(self) -> None:
         """Cancel all outgoing snapshot transfers, which are valid for only one leader and term."""
         if self._snapshots is not None:
-            self._snapshots.close()
+            self._snapshots.cancel_all_transfers()
 
     def _finish_snapshot_transfer(self, peer: str, index: int) -> None:
         """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot."""
@@ -237,14 +237,14 @@ class Replication:
 
     # Proposals, and the commit index.
 
-    def propose(self) -> None:
+    def append_pending_entries(self) -> None:
         """Append the host's pending entries to the leader's log, and replicate them."""
         replica, raft = self._replica, self._replica.raft
         config = replica.config
         last = last_before = message_filter.last_index(replica.journal)
         limit = raft.commit_index + config.max_uncommitted_entries
         while last < limit and not self._transfer.is_in_progress:
-            payload = replica.host.next_batch(raft.term)
+            payload = replica.host.next_entry_payload(raft.term)
             if payload is None:
                 break
             if len(payload) > config.max_entry_bytes:
@@ -264,7 +264,7 @@ class Replication:
         """Send the commit index to the up-to-date peers at which clients are waiting."""
         replica, raft = self._replica, self._replica.raft
         _, last, last_term = replica.journal[-1]
-        append = Append(raft.term, raft.commit_index, last, last_term, replica.new_stamp(), ())
+        append = Append(raft.term, raft.commit_index, last, last_term, replica.next_timestamp(), ())
         for name in sorted(self._peers_awaiting_commit):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:

@@ -38,12 +38,12 @@ class DirectoryAdmission:
             peer, index, self._replica.raft.commit_index
         )
 
-    def peer_connected(self, peer: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
-        if self._registry is not None and (admitted := self._registry.admissions()):
+        if self._registry is not None and (admitted := self._registry.admitted_directories()):
             self._replica.send(peer, messages.AdmittedDirectories(tuple(admitted)))
 
-    def propose(self, node: str, directory: str) -> bool:
+    def propose_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`, unless one is already pending.
 
         Returns:
@@ -60,7 +60,7 @@ class DirectoryAdmission:
         log = replica.journal
         unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
         if not any(log[position][0] == command for position in unapplied):
-            self.on_entry_appended(replica.append(command), command)
+            self.on_entry_appended(replica.append_internal_entry(command), command)
         return True
 
     def on_entry_appended(self, index: int, command: bytes) -> None:
@@ -84,14 +84,16 @@ class DirectoryAdmission:
         registry = self._registry
         if registry is None:
             return
-        is_new = registry.admit(name, index, directory)
+        is_new = registry.record_new_directory(name, index, directory)
         if registry.pending_replacements.get(name) == directory:
             del registry.pending_replacements[name]
         if not is_new:
             return
         self._reset_match_index_and_disconnect(name)
         for peer in sorted(self._replica.connected):
-            self._replica.send(peer, messages.AdmittedDirectories(tuple(registry.admissions())))
+            self._replica.send(
+                peer, messages.AdmittedDirectories(tuple(registry.admitted_directories()))
+            )
 
     def record_member_directories(self, configuration: Configuration) -> None:
         """Record the data directory ids that a membership entry lists.

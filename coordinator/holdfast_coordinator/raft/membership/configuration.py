@@ -114,7 +114,7 @@ class VoterSet:
         return self.node in self.voters
 
     @property
-    def others(self) -> frozenset[str]:
+    def other_voters(self) -> frozenset[str]:
         """The voters other than this node."""
         return self.voters - {self.node}
 

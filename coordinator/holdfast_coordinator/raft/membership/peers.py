@@ -161,7 +161,7 @@ class PeerRegistry:
         """
         registry = cls(files, node=node, directory=directory, members=members, limits=limits)
         try:
-            names = files.names()
+            names = files.list_files()
             if PEERS_FILE_NAME in names:
                 registry._load()
                 return registry
@@ -179,24 +179,24 @@ class PeerRegistry:
     # Queries.
 
     @property
-    def is_complete(self) -> bool:
+    def knows_all_voter_directories(self) -> bool:
         """Whether the data directory of every voter is known."""
         return self.voters <= self.known.keys()
 
     @property
     def _are_initial_members_final(self) -> bool:
         """Whether the set of initial members is final and no longer follows cluster.yml."""
-        return self.is_admitted and not self.founding and self.founders <= self.known.keys()
+        return self.is_self_admitted and not self.founding and self.founders <= self.known.keys()
 
     @property
-    def is_admitted(self) -> bool:
+    def is_self_admitted(self) -> bool:
         """Whether this node knows that its own data directory belongs to the cluster."""
         return self.node in self.known
 
     def may_vote(self, term: int) -> bool:
         """Return whether this node may vote in `term` without repeating a vote of a lost disk."""
         own = self.known.get(self.node)
-        if own is None or not self.is_complete:
+        if own is None or not self.knows_all_voter_directories:
             return False
         return own.admission == 0 or (
             self._votes_after_term is not None and term > self._votes_after_term
@@ -209,7 +209,7 @@ class PeerRegistry:
             return False
         return known.admission <= min(index, commit_index)
 
-    def boot(self, opened: int) -> int:
+    def boot_id(self, opened: int) -> int:
         """Return a boot number that is unique across all of this node's data directories.
 
         `opened` is how often the current directory was opened. An admitted directory counts from its admission index,
@@ -222,7 +222,7 @@ class PeerRegistry:
         own = self.known.get(self.node)
         return (0 if own is None else own.admission) * BOOT_NUMBERS_PER_LOG_INDEX + opened
 
-    def admissions(self) -> list[tuple[str, int, str]]:
+    def admitted_directories(self) -> list[tuple[str, int, str]]:
         """Return (node, log index, directory id) for every data directory admitted after bootstrap."""
         return [
             (name, known.admission, known.directory)
@@ -234,7 +234,7 @@ class PeerRegistry:
 
     def build_introduction(self) -> HandshakeIdentity:
         """Return this node's identity for the handshake."""
-        state = FOUNDER if self.founding else MEMBER if self.is_admitted else NEWCOMER
+        state = FOUNDER if self.founding else MEMBER if self.is_self_admitted else NEWCOMER
         return HandshakeIdentity(
             bytes.fromhex(self.directory), self._expected_limits_digest(state), state
         )
@@ -289,7 +289,7 @@ class PeerRegistry:
 
     # Updates from the log.
 
-    def admit(self, name: str, index: int, directory: str) -> bool:
+    def record_new_directory(self, name: str, index: int, directory: str) -> bool:
         """Record the committed admission of a node's new data directory, and return whether it was new.
 
         Raises:
@@ -355,7 +355,7 @@ class PeerRegistry:
         self._votes_after_term = None
 
     def _finish_bootstrap_if_complete(self) -> None:
-        if self.founding and self.is_complete:
+        if self.founding and self.knows_all_voter_directories:
             self.founding = False
 
     def _to_json_fields(self) -> dict[str, Any]:

@@ -156,7 +156,7 @@ class Membership:
             self._replica.register_peers([peer])
             self._update_voters_and_allowed_peers()
 
-    def peer_connected(self, peer: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Send the latest membership to a peer, which may have been offline while all nodes it knew were replaced."""
         newest = self._newest_local_or_peer_configuration
         if newest.index > 0:
@@ -183,14 +183,14 @@ class Membership:
     def on_member_change_request(self, peer: str, request: messages.MemberChangeRequest) -> None:
         """Execute a membership change that another node forwarded, and send the response."""
         try:
-            self.change(adds=request.adds, member=request.member)
+            self.propose_change(adds=request.adds, member=request.member)
         except AdminRefused as refused:
             response = messages.MemberChangeResponse(request.number, refused.code, str(refused))
         else:
             response = messages.MemberChangeResponse(request.number, "", "")
         self._replica.send(peer, response)
 
-    def change(self, *, adds: bool, member: Member) -> None:
+    def propose_change(self, *, adds: bool, member: Member) -> None:
         """Append a log entry that adds a learner or removes a member.
 
         Adding an existing member at the same address does nothing.
@@ -215,10 +215,10 @@ class Membership:
             raise AdminRefused("conflict", f"{why_not}; retry shortly")
         if adds:
             self._check_addition(member)
-            self._append_members(self._next_configuration().with_learner(member))
+            self._append_members_entry(self._next_configuration().with_learner(member))
         else:
             self._check_removal(member.name)
-            self._append_members(self._next_configuration().without_member(member.name))
+            self._append_members_entry(self._next_configuration().without_member(member.name))
 
     def promote_learner_if_ready(self) -> None:
         """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
@@ -230,7 +230,7 @@ class Membership:
         if name not in replica.connected:
             directory = None if self._registry is None else self._registry.newcomers.get(name)
             if directory is not None and self._find_change_blocker() is None:
-                self._admission.propose(name, directory)
+                self._admission.propose_admission(name, directory)
             return
         match = raft.match_index[replica.peers[name]]
         known = None if self._registry is None else self._registry.known.get(name)
@@ -245,13 +245,13 @@ class Membership:
         if current is None or is_new:
             # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
             self._catch_up_round = _CatchUpRound(
-                *attempt, replica.append(messages.ENTRY_NO_OP), now
+                *attempt, replica.append_internal_entry(messages.ENTRY_NO_OP), now
             )
         elif now - current.since > replica.config.election_s[0] and match < last:
             self._catch_up_round = _CatchUpRound(*attempt, last, now)
         elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
             self._catch_up_round = None
-            self._append_members(self._next_configuration().with_promoted_learner(name))
+            self._append_members_entry(self._next_configuration().with_promoted_learner(name))
 
     # Safety checks.
 
@@ -341,9 +341,9 @@ class Membership:
             )
         return replace(self._history[-1], members=members)
 
-    def _append_members(self, members: tuple[Member, ...]) -> None:
+    def _append_members_entry(self, members: tuple[Member, ...]) -> None:
         command = messages.encode_members_entry(members, self._epoch)
-        self.on_entry_appended(self._replica.append(command), command)
+        self.on_entry_appended(self._replica.append_internal_entry(command), command)
 
     def _update_voters_and_allowed_peers(self) -> None:
         """Take the voters from the latest membership, and the allowed peers from every membership that may still apply."""
@@ -364,5 +364,5 @@ class Membership:
         if contacts != self.contacts:
             self.contacts = contacts
         replica.register_peers(contacts)
-        voters = {replica.peers[name] for name in replica.voter_set.others}
-        replica.raft.reconfigure(voters, set(replica.peers.values()) - voters)
+        voters = {replica.peers[name] for name in replica.voter_set.other_voters}
+        replica.raft.set_voters_and_learners(voters, set(replica.peers.values()) - voters)

@@ -85,7 +85,7 @@ class CompactionStats:
     """The last snapshot's duration, including trimming the journal."""
     last_bytes: int = 0
 
-    def outcomes(self) -> dict[str, int]:
+    def counts_by_outcome(self) -> dict[str, int]:
         """Return the number of snapshot attempts for each outcome."""
         return {"taken": self.taken, "failed": self.failed, "superseded": self.superseded}
 
@@ -215,7 +215,7 @@ class Compactor:
         if self._stopped.is_set():
             return None
         if info.index <= self._last_snapshot_index():
-            self._store.remove(job.output)
+            self._store.remove_temporary(job.output)
             self.stats.superseded += 1
             return None
         try:
@@ -243,7 +243,7 @@ class Compactor:
     def _clean_up_failed_snapshot(self, job: SnapshotJob, error: Exception) -> None:
         if self._stopped.is_set():
             return
-        self._store.remove(job.output)
+        self._store.remove_temporary(job.output)
         if self._last_snapshot_index() != job.base:
             self.stats.superseded += 1
             return  # the leader's snapshot replaced the files that the subprocess was reading

@@ -115,7 +115,7 @@ class SnapshotJob:
         return job
 
 
-def compact(
+def build_snapshot(
     files: Directory,
     job: SnapshotJob,
     new_replayer: Callable[[dict[str, Any], bytes | None], Replayer],
@@ -160,7 +160,7 @@ def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> in
     job = SnapshotJob.from_json(_read_job_line())
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
-        info = compact(OsDirectory(Path(job.data_dir)), job, new_replayer)
+        info = build_snapshot(OsDirectory(Path(job.data_dir)), job, new_replayer)
     except (SnapshotError, MemoryError) as error:
         _print_result({"error": str(error) or "out of memory"})
         return EXIT_FAILED

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 def restore_in_steps(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
     """Load a snapshot into the state machine in steps, raising `EngineFailure` if it is unreadable."""
     try:
-        yield from host.restore(info.index, info.term, payload)
+        yield from host.load_snapshot(info.index, info.term, payload)
     except ValueError as error:
         raise EngineFailure(
             f"the snapshot of entry {info.index} cannot be used by this version of holdfast: {error}"
@@ -86,7 +86,7 @@ class SnapshotInstaller:
         self.installation: PendingInstallation | None = None
         """The snapshot installation in progress, if any."""
 
-    def on_snapshot(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
+    def on_snapshot_message(self, peer: str, message: SnapshotOffer | SnapshotChunk) -> None:
         """Handle a snapshot offer or chunk from the leader."""
         if not self._election.accept_leader_message(peer, message.term):
             return
@@ -115,7 +115,7 @@ class SnapshotInstaller:
             replica.count_dropped_message("snapshot that is not what was offered")
             return replica.send(peer, SnapshotResponse(term, message.stamp, message.index, 0, True))
         if complete is not None:
-            self.begin(complete, peer, message.stamp)
+            self.begin_loading(complete, peer, message.stamp)
         return replica.send(
             peer, SnapshotResponse(term, message.stamp, message.index, received, False)
         )
@@ -129,17 +129,17 @@ class SnapshotInstaller:
         installation.peer, installation.term, installation.stamp = peer, offer.term, offer.stamp
         return info.length
 
-    def begin(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
+    def begin_loading(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
         """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
-        members, state = configuration.split_snapshot_payload(self._store.payload(snapshot))
+        members, state = configuration.split_snapshot_payload(self._store.read_payload(snapshot))
         steps = restore_in_steps(self._replica.host, snapshot.info, state)
         self.installation = PendingInstallation(
             snapshot, members, steps, peer, self._replica.raft.term, stamp
         )
 
-    def advance(self) -> None:
+    def load_next_part(self) -> None:
         """Load the next part of the received snapshot, and install and acknowledge it once fully loaded."""
         installation, replica = self.installation, self._replica
         if installation is None:
@@ -168,7 +168,7 @@ class SnapshotInstaller:
         installation, self.installation = self.installation, None
         if installation is not None and self._store is not None:
             installation.steps.close()
-            self._store.remove(installation.snapshot.name)
+            self._store.remove_temporary(installation.snapshot.name)
 
     def _install(self, installation: PendingInstallation) -> None:
         """Make a loaded snapshot durable and reset the log to it.

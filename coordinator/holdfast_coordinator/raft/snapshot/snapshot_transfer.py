@@ -79,7 +79,9 @@ class SnapshotSender:
         if transfer is None:
             if self.store.newest is None:
                 return None
-            transfer = self.transfers[peer] = _PeerTransfer(self.store.open(self.store.newest))
+            transfer = self.transfers[peer] = _PeerTransfer(
+                self.store.open_reader(self.store.newest)
+            )
         if now < transfer.offered_at + self.offer_every_s:
             return None
         transfer.offered_at = now
@@ -133,7 +135,7 @@ class SnapshotSender:
         if transfer is not None:
             transfer.reader.close()
 
-    def close(self) -> None:
+    def cancel_all_transfers(self) -> None:
         """Cancel all snapshot transfers."""
         for peer in list(self.transfers):
             self.cancel(peer)
@@ -170,7 +172,7 @@ class SnapshotReceiver:
         writer = self._writer
         if writer is None or writer.info != info:
             self.discard()
-            writer = self._writer = self._wrap_disk_errors(lambda: self.store.receive(info))
+            writer = self._writer = self._wrap_disk_errors(lambda: self.store.create_writer(info))
         return writer.received
 
     def receive_chunk(self, index: int, offset: int, data: bytes) -> int | None:
@@ -193,7 +195,7 @@ class SnapshotReceiver:
         if writer is None or not writer.is_complete:
             return None
         try:
-            self._wrap_disk_errors(writer.finish)
+            self._wrap_disk_errors(writer.verify_and_close)
         except snapshots.SnapshotFileError:
             self.discard()
             raise

@@ -213,7 +213,7 @@ class SnapshotWriter:
         """Whether all of the snapshot's bytes have been written; `finish` verifies them."""
         return self.received == self.info.length
 
-    def finish(self) -> None:
+    def verify_and_close(self) -> None:
         """Verify, sync and close the snapshot file, raising `SnapshotFileError` on a wrong length or digest."""
         assert self._file is not None  # noqa: S101 - never called after close
         if not self.is_complete or self._digest.digest() != self.info.digest:
@@ -233,7 +233,7 @@ class SnapshotWriter:
     def discard(self) -> None:
         """Close and remove the temporary file."""
         self.close()
-        if self.name in self._files.names():
+        if self.name in self._files.list_files():
             self._files.remove(self.name)
 
 
@@ -271,9 +271,11 @@ class SnapshotStore:
         """Return the path of the snapshot at log index `index`."""
         return self._files.path / file_name(index)
 
-    def indices(self) -> list[int]:
+    def snapshot_indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
-        return sorted(filter(None, map(parse_snapshot_index, self._files.names())), reverse=True)
+        return sorted(
+            filter(None, map(parse_snapshot_index, self._files.list_files())), reverse=True
+        )
 
     def load(self, index: int) -> tuple[SnapshotHeader, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
@@ -298,7 +300,7 @@ class SnapshotStore:
             )
         return header, payload
 
-    def open(self, info: SnapshotInfo) -> SnapshotReader:
+    def open_reader(self, info: SnapshotInfo) -> SnapshotReader:
         """Open a snapshot for sending in chunks, leaving verification to the receiver."""
         try:
             return SnapshotReader(info, self._files.open(file_name(info.index)))
@@ -310,12 +312,12 @@ class SnapshotStore:
         self._temporary_count += 1
         return f"{file_name(index)}.{self._boot}-{self._temporary_count}{TEMPORARY_SUFFIX}"
 
-    def receive(self, info: SnapshotInfo) -> SnapshotWriter:
+    def create_writer(self, info: SnapshotInfo) -> SnapshotWriter:
         """Create a writer for a snapshot arriving from the leader."""
         header = SnapshotHeader(info, self._cluster, installed=True)
         return SnapshotWriter(self._files, self.new_temporary_name(info.index), header)
 
-    def payload(self, complete: SnapshotWriter) -> bytes:
+    def read_payload(self, complete: SnapshotWriter) -> bytes:
         """Read the payload of a finished snapshot that still has its temporary name."""
         try:
             with closing(self._files.open(complete.name)) as file:
@@ -361,12 +363,12 @@ class SnapshotStore:
             lambda name: name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX)
         )
 
-    def remove(self, name: str) -> None:
+    def remove_temporary(self, name: str) -> None:
         """Remove an unwanted temporary snapshot file, if it exists."""
         self._remove_matching(lambda each: each == name)
 
     def _remove_matching(self, matches: Callable[[str], bool]) -> None:
-        names = self._files.names()
+        names = self._files.list_files()
         try:
             for name in filter(matches, names):
                 self._files.remove(name)
@@ -388,7 +390,7 @@ def write_snapshot(
     info = compute_snapshot_info(index, term, payload)
     writer = SnapshotWriter(files, name, SnapshotHeader(info, cluster, installed=False))
     writer.write_all(payload)
-    writer.finish()
+    writer.verify_and_close()
     with closing(files.open(name)) as file:
         verify_snapshot_file(file)
     return info

@@ -77,7 +77,7 @@ class DataDirectory:
             EngineFailure: The directory is inaccessible, locked, damaged or owned by another node.
         """
         try:
-            files = (disk or OsDisk()).directory(path)
+            files = (disk or OsDisk()).open_directory(path)
         except OSError as error:
             raise EngineFailure(
                 f"data directory {path} cannot be used: {error}; check the path and its permissions"
@@ -116,7 +116,7 @@ def _load_or_create_identity(
     files: Directory, *, cluster: str, node: str, new_id: Callable[[int], str]
 ) -> str:
     """Verify that the directory belongs to this node and return its id, initializing a new directory."""
-    names = files.names()
+    names = files.list_files()
     if IDENTITY_FILE not in names:
         return _initialize_directory(files, names, cluster=cluster, node=node, new_id=new_id)
     where = files.path / IDENTITY_FILE

@@ -52,7 +52,7 @@ class File(Protocol):
     def write(self, offset: int, data: bytes) -> None:
         """Write all of `data` at `offset`."""
 
-    def reserve(self, size: int) -> None:
+    def preallocate(self, size: int) -> None:
         """Preallocate zero-filled space so that the file has at least `size` bytes.
 
         After an `OSError` the file has its previous size.
@@ -72,7 +72,7 @@ class Directory(Protocol):
     def path(self) -> Path:
         """The directory's path, for use in error messages."""
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """Return the sorted names of the directory's files."""
 
     def create(self, name: str) -> File:
@@ -106,7 +106,7 @@ class Directory(Protocol):
 class Disk(Protocol):
     """A file system, real or simulated, on which directories are opened."""
 
-    def directory(self, path: Path) -> Directory:
+    def open_directory(self, path: Path) -> Directory:
         """Open the directory at `path`, creating it durably with owner-only access if it is missing."""
 
 
@@ -131,7 +131,7 @@ def read_file(directory: Directory, name: str) -> bytes:
 class OsDisk:
     """The `Disk` implementation backed by the real file system."""
 
-    def directory(self, path: Path) -> OsDirectory:
+    def open_directory(self, path: Path) -> OsDirectory:
         """Open the directory at `path`, durably creating it and any missing parents."""
         missing = []
         parent = path
@@ -153,7 +153,7 @@ class OsDirectory:
         if not path.is_dir():
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """Return the sorted names of the directory's files."""
         return sorted(entry.name for entry in self.path.iterdir())
 
@@ -243,7 +243,7 @@ class OsFile:
         while written < len(data):  # a nearly full disk gives a short write before ENOSPC
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
-    def reserve(self, size: int) -> None:
+    def preallocate(self, size: int) -> None:
         """Preallocate the file to `size` bytes, restoring its previous size on failure."""
         current_size = self.size()
         if current_size >= size:

@@ -124,7 +124,7 @@ class Journal(list[Entry]):
         self._vote_on_disk: tuple[int, str | None] = (0, None)
         """The term and vote currently stored in the vote file."""
         try:
-            self._open()
+            self._open_and_replay()
         except OSError as error:
             self._close_files()
             raise JournalError(
@@ -233,7 +233,7 @@ class Journal(list[Entry]):
             and not self._is_dirty()
             and not self._ends_with_commit_marker()
         ):
-            self._write()
+            self._write_pending_changes()
         self._group_at_timer = self._next_group
 
     def _destroy(self) -> None:
@@ -244,7 +244,7 @@ class Journal(list[Entry]):
             if self._failure is None:
                 self.sync()
                 if not self._ends_with_commit_marker():
-                    self._write()
+                    self._write_pending_changes()
         finally:
             self._failure = self._failure or "the journal is closed"
             self._is_changed = True
@@ -253,7 +253,7 @@ class Journal(list[Entry]):
     # -- durability ----------------------------------------------------------------------------
 
     @property
-    def failed(self) -> bool:
+    def is_failed_or_closed(self) -> bool:
         """Whether the journal is unusable because a write failed or it was closed."""
         return self._failure is not None
 
@@ -269,10 +269,10 @@ class Journal(list[Entry]):
         if self._failure is not None:
             self._raise_if_failed()
         if self.durable_index < self._next_index - 1 or self._is_dirty():
-            self._write()
+            self._write_pending_changes()
         self._is_changed = False
 
-    def _write(self) -> None:
+    def _write_pending_changes(self) -> None:
         started_at = self._clock()
         try:
             # Write the vote first, so that no entry on disk has a higher term than the vote file.
@@ -340,7 +340,7 @@ class Journal(list[Entry]):
         if end > self._reserved_bytes:
             steps = -(-end // self._reserve_bytes)
             self._reserved_bytes = steps * self._reserve_bytes
-            self._current_segment_file.reserve(self._reserved_bytes)
+            self._current_segment_file.preallocate(self._reserved_bytes)
             self._current_segment_file.sync()  # persist the size first, so that any other size reveals truncation
         if end > self._written_bytes:
             self._written_bytes = min(end + ZERO_FILL_AHEAD_BYTES, self._reserved_bytes)
@@ -416,8 +416,8 @@ class Journal(list[Entry]):
         assert self._vote_file is not None  # noqa: S101 - open until _destroy, after which changes raise
         return self._vote_file
 
-    def _open(self) -> None:
-        names = self._files.names()
+    def _open_and_replay(self) -> None:
+        names = self._files.list_files()
         numbers = [number for name in names if (number := parse_segment_number(name))]
         if VOTE_FILE not in names:
             if numbers:
@@ -426,9 +426,12 @@ class Journal(list[Entry]):
                 )
             VoteFile.create(self._files, self._directory_id)
         self._vote_file = VoteFile.open(self._files, self._directory_id)
-        self._term, self._vote = self._vote_on_disk = self._vote_file.term, self._vote_file.vote
+        self._term, self._vote = self._vote_on_disk = (
+            self._vote_file.term,
+            self._vote_file.voted_for,
+        )
         first, last = (numbers[0], numbers[-1]) if numbers else (1, 0)
-        expected = list(range(first, max(last, self._opened_vote_file.segment) + 1))
+        expected = list(range(first, max(last, self._opened_vote_file.last_segment) + 1))
         if missing := sorted(set(expected) - set(numbers)):
             self._raise_corruption(
                 _segment_name(missing[0]), 0, "this segment of the journal is missing"
@@ -468,8 +471,8 @@ class Journal(list[Entry]):
         if replay.first > last.first_index > 0:
             problem = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
             self._raise_corruption(name, 0, problem)
-        if self._next_group <= self._opened_vote_file.group:
-            problem = f"the journal ends here, but record group {self._opened_vote_file.group} was once on disk: data has been lost"
+        if self._next_group <= (group := self._opened_vote_file.last_group):
+            problem = f"the journal ends here, but record group {group} was once on disk: data has been lost"
             self._raise_corruption(_segment_name(numbers[-1]), self._offset, problem)
         self._next_index = self._disk_next_index
         if last.first_index:

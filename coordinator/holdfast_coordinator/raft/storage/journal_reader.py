@@ -71,7 +71,7 @@ def _find_needed_segments(files: Directory, directory_id: bytes, after: int) -> 
     The first is the newest segment that began at or before `after + 1`. A truncation in it may reach further back, but
     only to entries that were not requested.
     """
-    names = [name for name in files.names() if parse_segment_number(name)]
+    names = [name for name in files.list_files() if parse_segment_number(name)]
     needed: list[str] = []
     for name in reversed(names):
         needed.insert(0, name)

@@ -46,7 +46,7 @@ class RestoredSnapshot:
     payload: bytes
 
 
-def recover(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
+def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
     """Load the newest usable snapshot and durably reconcile the journal with it.
 
     A damaged snapshot is skipped only if the journal can rebuild the same state from an older snapshot or from entry 1.
@@ -58,7 +58,7 @@ def recover(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
         SnapshotError: The state cannot be rebuilt. No file was changed.
     """
     damaged: list[str] = []
-    for index in store.indices():
+    for index in store.snapshot_indices():
         try:
             header, payload = store.load(index)
         except SnapshotFileError as unreadable:

@@ -83,14 +83,14 @@ def seed_data_directories(
 
 def _open_empty_directory(disk: Disk, path: Path) -> Directory:
     try:
-        files = disk.directory(path)
+        files = disk.open_directory(path)
     except OSError as error:
         raise EngineFailure(
             f"data directory {path} cannot be used: {error}; check the path and its permissions"
         ) from error
     try:
         datadir.lock_directory(files)
-        others = sorted(set(files.names()) - IGNORED_FILE_NAMES)
+        others = sorted(set(files.list_files()) - IGNORED_FILE_NAMES)
         if others:
             raise EngineFailure(
                 f"data directory {path} is not empty ({others[0]}); a restore needs an empty directory. Move the old one"
@@ -112,9 +112,9 @@ def _write_initial_state(
 ) -> None:
     directory = datadir.DataDirectory(files, seed.cluster, node, directory_id, boot=0)
     store = snapshots.SnapshotStore(files, cluster=seed.cluster, life=0)
-    writer = store.receive(info)
+    writer = store.create_writer(info)
     writer.write_all(seed.payload)
-    writer.finish()
+    writer.verify_and_close()
     store.commit_temporary(writer.name, info)
     store.load(info.index)  # read back to verify
     journal = Journal(directory)

@@ -59,7 +59,7 @@ def read_verified_journal(path: Path) -> JournalContents:
         ) from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise JournalError(f"{path} cannot be read: {error}") from error
-    segment_names = [name for name in files.names() if parse_segment_number(name)]
+    segment_names = [name for name in files.list_files() if parse_segment_number(name)]
     if not segment_names:
         raise JournalError(f"data directory {path} holds no journal; check the path")
     newest = files.files[segment_names[-1]]
@@ -94,7 +94,7 @@ class _InMemoryDirectoryCopy:
             if name == VOTE_FILE or parse_segment_number(name):
                 self.files[name] = _InMemoryFileCopy(name, (path / name).read_bytes())
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         return sorted(self.files)
 
     def create(self, name: str) -> File:
@@ -131,7 +131,7 @@ class _InMemoryFileCopy:
     def write(self, offset: int, data: bytes) -> None:
         self._data[offset : offset + len(data)] = data
 
-    def reserve(self, size: int) -> None: ...
+    def preallocate(self, size: int) -> None: ...
 
     def sync(self) -> None: ...
     def close(self) -> None: ...

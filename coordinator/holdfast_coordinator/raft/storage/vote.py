@@ -86,17 +86,17 @@ class VoteFile:
         return self._state.term
 
     @property
-    def vote(self) -> str | None:
+    def voted_for(self) -> str | None:
         """The node voted for in the stored term, or None."""
         return self._state.vote
 
     @property
-    def segment(self) -> int:
+    def last_segment(self) -> int:
         """The newest journal segment's number when the vote was written, used to detect lost segments."""
         return self._state.segment
 
     @property
-    def group(self) -> int:
+    def last_group(self) -> int:
         """The number of a record group synced before the vote was written, used to detect lost records."""
         return self._state.group
 

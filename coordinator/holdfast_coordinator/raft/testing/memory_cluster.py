@@ -28,7 +28,7 @@ class MemoryJournal:
         self.sync_count = 0
         self.sync_observer: Callable[[float], None] | None = None
 
-    def crash(self) -> MemoryJournal:
+    def copy_after_crash(self) -> MemoryJournal:
         """Return the journal that a restart would find after a power loss now."""
         after = MemoryJournal()
         entries, after._vote, commit_index = self._durable
@@ -131,10 +131,10 @@ class VirtualClock:
 class ClusterNode(Protocol):
     """The part of the Raft kernel's interface that an in-memory cluster drives."""
 
-    def peer_connected(self, peer: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         """Register a new connection to a peer."""
 
-    def peer_disconnected(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Register a closed connection to a peer."""
 
     def receive(self, peer: str, message: Any) -> object:
@@ -193,12 +193,12 @@ class Cluster:
             self._disconnect(name, other)
         del self.nodes[name]
 
-    def cut(self, one: str, other: str) -> None:
+    def cut_link(self, one: str, other: str) -> None:
         """Break the connection between two nodes, and drop its messages in flight."""
         self._disconnect(one, other)
         self._cut.add(frozenset((one, other)))
 
-    def heal(self, one: str, other: str) -> None:
+    def heal_link(self, one: str, other: str) -> None:
         """Restore the connection between two nodes."""
         self._cut.discard(frozenset((one, other)))
         if (one, other) not in self._links:
@@ -208,12 +208,12 @@ class Cluster:
         """Partition a node from all other nodes."""
         for other in self.names:
             if other != name:
-                self.cut(name, other)
+                self.cut_link(name, other)
 
     def heal_all(self) -> None:
         """Restore all broken connections, and resume all paused links."""
         for pair in sorted(map(sorted, self._cut)):
-            self.heal(pair[0], pair[1])
+            self.heal_link(pair[0], pair[1])
         self._held.clear()
 
     def pause_link(self, sender: str, receiver: str) -> None:
@@ -231,7 +231,7 @@ class Cluster:
     def deliver_one(self, sender: str, receiver: str) -> None:
         """Deliver the next message of a paused link, and run one round on the receiver."""
         self.nodes[receiver].receive(sender, self._links[(sender, receiver)].popleft()[1])
-        self.round(receiver)
+        self.run_round_on_node(receiver)
 
     # Time.
 
@@ -240,7 +240,7 @@ class Cluster:
         end = self.clock.now + seconds
         while (at := self._next_event_time()) is not None and at <= end:
             self.clock.now = max(self.clock.now, at)
-            self.step()
+            self.run_due_rounds()
         self.clock.now = end
 
     def run_until(self, condition: Callable[[], bool], *, within: float) -> None:
@@ -251,9 +251,9 @@ class Cluster:
             if at is None or at > end:
                 raise AssertionError(f"condition not met within {within} s of virtual time")
             self.clock.now = max(self.clock.now, at)
-            self.step()
+            self.run_due_rounds()
 
-    def step(self) -> None:
+    def run_due_rounds(self) -> None:
         """Run one round on every node that has a message or an expired deadline."""
         now = self.clock.now
         for name in self.names:
@@ -267,9 +267,9 @@ class Cluster:
             ]
             deadline = node.next_deadline()
             if any(received) or (deadline is not None and deadline < now):
-                self.round(name)
+                self.run_round_on_node(name)
 
-    def round(self, name: str) -> None:
+    def run_round_on_node(self, name: str) -> None:
         """Tick one node and send its outgoing messages."""
         node = self.nodes[name]
         node.tick()
@@ -311,8 +311,8 @@ class Cluster:
             return
         for pair in ((one, other), (other, one)):
             self._links[pair] = deque()
-        self.nodes[one].peer_connected(other)
-        self.nodes[other].peer_connected(one)
+        self.nodes[one].on_peer_connected(other)
+        self.nodes[other].on_peer_connected(one)
 
     def _disconnect(self, one: str, other: str) -> None:
         if self._links.pop((one, other), None) is None:
@@ -320,4 +320,4 @@ class Cluster:
         del self._links[(other, one)]
         for name, peer in ((one, other), (other, one)):
             if name in self.nodes:
-                self.nodes[name].peer_disconnected(peer)
+                self.nodes[name].on_peer_disconnected(peer)

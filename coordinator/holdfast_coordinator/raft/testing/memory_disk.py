@@ -114,7 +114,7 @@ class MemoryDisk:
         self._inodes = 0
         self._locks: dict[tuple[Path, str], str] = {}
 
-    def directory(self, path: Path) -> MemoryDirectory:
+    def open_directory(self, path: Path) -> MemoryDirectory:
         """Open the directory at `path`, creating it if necessary."""
         for state in (self._seen, self._safe):
             state.names.setdefault(path, {})
@@ -167,11 +167,11 @@ class MemoryDisk:
 
     # Direct access for tests.
 
-    def contents(self, path: Path, name: str) -> bytes:
+    def file_contents(self, path: Path, name: str) -> bytes:
         """Return a file's contents, including unsynced writes."""
         return bytes(self._seen.bytes[self._seen.names[path][name]])
 
-    def damage(self, path: Path, name: str, data: bytes) -> None:
+    def corrupt_file(self, path: Path, name: str, data: bytes) -> None:
         """Overwrite a file's cached and durable contents to simulate corruption."""
         inode = self._seen.names[path][name]
         for state in (self._seen, self._safe):
@@ -180,7 +180,7 @@ class MemoryDisk:
 
     # Used by directories and files.
 
-    def step(self, call: str, name: str) -> None:
+    def count_operation(self, call: str, name: str) -> None:
         """Count a disk operation and call the fault injection hook."""
         self.steps += 1
         if self.before is not None:
@@ -227,39 +227,39 @@ class MemoryDirectory:
         self._locked: set[str] = set()
 
     @property
-    def _names(self) -> dict[str, int]:
+    def _inodes_by_name(self) -> dict[str, int]:
         return self._disk._seen.names[self.path]
 
-    def names(self) -> list[str]:
+    def list_files(self) -> list[str]:
         """Return the sorted file names in the directory."""
-        return sorted(self._names)
+        return sorted(self._inodes_by_name)
 
     def create(self, name: str) -> MemoryFile:
         """Create an empty file, replacing any file with that name."""
-        self._disk.step("create", name)
+        self._disk.count_operation("create", name)
         inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
         self._disk.apply_unsynced_change(Link(self.path, name, inode))
         return MemoryFile(self._disk, name, inode)
 
     def open(self, name: str) -> MemoryFile:
         """Open an existing file, or raise FileNotFoundError."""
-        if name not in self._names:
+        if name not in self._inodes_by_name:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self.path / name))
-        return MemoryFile(self._disk, name, self._names[name])
+        return MemoryFile(self._disk, name, self._inodes_by_name[name])
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file with the new name."""
-        self._disk.step("rename", new)
-        self._disk.apply_unsynced_change(Link(self.path, new, self._names[old], old))
+        self._disk.count_operation("rename", new)
+        self._disk.apply_unsynced_change(Link(self.path, new, self._inodes_by_name[old], old))
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
-        self._disk.step("remove", name)
+        self._disk.count_operation("remove", name)
         self._disk.apply_unsynced_change(Unlink(self.path, name))
 
     def sync(self) -> None:
         """Make the directory's file names durable."""
-        self._disk.step("sync directory", "")
+        self._disk.count_operation("sync directory", "")
         self._disk.persist_or_drop_changes(self.path)
 
     def lock(self, name: str, holder: str) -> None:
@@ -298,19 +298,19 @@ class MemoryFile:
 
     def write(self, offset: int, data: bytes) -> None:
         """Write `data` to the file at `offset`, without syncing."""
-        self._disk.step("write", self.name)
+        self._disk.count_operation("write", self.name)
         self._disk.apply_unsynced_change(Write(self._inode, offset, bytes(data)))
 
-    def reserve(self, size: int) -> None:
+    def preallocate(self, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes."""
         if len(self._bytes) < size:
-            self._disk.step("reserve", self.name)
+            self._disk.count_operation("reserve", self.name)
             self._disk.apply_unsynced_change(Resize(self._inode, size))
 
     def sync(self) -> None:
         """Make the file's changes durable, or lose them if an I/O error is injected."""
         try:
-            self._disk.step("sync", self.name)
+            self._disk.count_operation("sync", self.name)
         except OSError:
             self._disk.persist_or_drop_changes(self._inode, is_lost=True)
             raise

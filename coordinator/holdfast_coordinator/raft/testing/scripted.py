@@ -19,7 +19,7 @@ class ScriptedEngine:
         self.log = log
         self.name = name
         self.host = host
-        self.boot = 1
+        self.boot_number = 1
         self.moved: dict[str, tuple[str, int]] = {}
         self.applied_index = 0
         self.leader_commit_index: int | None = None
@@ -56,12 +56,12 @@ class ScriptedEngine:
         return frozenset(self.log.engines) - {self.name}
 
     @property
-    def rejected(self) -> Mapping[str, int]:
+    def rejection_counts(self) -> Mapping[str, int]:
         """Counts of rejected peer messages, which are always empty in this fake."""
         return {}
 
     @property
-    def storage(self) -> StorageStatus:
+    def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics, which are always zero in this fake."""
         return StorageStatus()
 
@@ -88,7 +88,7 @@ class ScriptedEngine:
         """Refuse to remove a member, because the test chooses the members."""
         raise AdminRefused("conflict", "a scripted log does not support membership changes")
 
-    def move_peer(
+    def update_peer_address(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
         """Record a peer's new address for the test to inspect."""
@@ -102,12 +102,12 @@ class ScriptedEngine:
         """Refuse to replace a node, because the fake log has no data directories."""
         raise AdminRefused("conflict", f"cannot replace {name}: a scripted log has no disks")
 
-    def wake(self) -> None:
+    def request_round(self) -> None:
         """Append the leader's pending entries immediately."""
-        self.log.propose()
+        self.log.append_pending_entries()
 
-    def send(self, peer: str, payload: bytes) -> bool:
-        """Queue an application message for the next `ScriptedLog.deliver`."""
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
+        """Queue an application message for the next `ScriptedLog.deliver_messages`."""
         self.log.messages.append((self.name, peer, payload))
         return True
 
@@ -128,7 +128,7 @@ class ScriptedLog:
         self.engines: dict[str, ScriptedEngine] = {}
         self.frozen: set[str] = set()
 
-    def attach(self, name: str, host: Host) -> ScriptedEngine:
+    def attach_host(self, name: str, host: Host) -> ScriptedEngine:
         """Add a host to the log, and return its fake engine."""
         self.engines[name] = ScriptedEngine(self, name, host)
         return self.engines[name]
@@ -140,23 +140,23 @@ class ScriptedLog:
         for name in sorted(self.engines):
             if name not in self.frozen:
                 self.engines[name].leader_commit_index = None
-                self.engines[name].host.on_leader(leader, self.term)
+                self.engines[name].host.on_leader_change(leader, self.term)
 
-    def propose(self) -> None:
+    def append_pending_entries(self) -> None:
         """Append the leader's pending entries to the log."""
         if self.leader is None or self.leader in self.frozen:
             return
-        while (payload := self.engines[self.leader].host.next_batch(self.term)) is not None:
+        while (payload := self.engines[self.leader].host.next_entry_payload(self.term)) is not None:
             self.entries.append((self.term, payload))
 
-    def deliver(self) -> None:
+    def deliver_messages(self) -> None:
         """Deliver the queued application messages, dropping those for frozen nodes."""
         messages, self.messages = self.messages, []
         for sender, receiver, payload in messages:
             if receiver not in self.frozen:
                 self.engines[receiver].host.on_message(sender, payload)
 
-    def apply(self) -> None:
+    def commit_and_apply(self) -> None:
         """Commit all entries, and apply them on every node that is not frozen."""
         self.committed = len(self.entries)
         for name in sorted(self.engines):
@@ -170,8 +170,8 @@ class ScriptedLog:
                     engine.applied_index -= 1  # the entry continues in the next step
                     break
 
-    def step(self) -> None:
+    def deliver_append_and_apply(self) -> None:
         """Deliver messages, append proposals and apply entries, once each."""
-        self.deliver()
-        self.propose()
-        self.apply()
+        self.deliver_messages()
+        self.append_pending_entries()
+        self.commit_and_apply()

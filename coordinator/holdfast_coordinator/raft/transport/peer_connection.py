@@ -321,7 +321,7 @@ class PeerConnection(asyncio.Protocol):
         if self._is_inactive or self._transport is None:
             return
         if self._tls is not None:
-            self._tls.write(data)
+            self._tls.write_plaintext(data)
             data = self._tls.drain_outgoing()
         self._transport.write(data)
 
@@ -351,13 +351,13 @@ class PeerConnection(asyncio.Protocol):
                 self._half_close()
 
     def _process_tls_bytes(self, tls: TlsPipe, data: bytes) -> None:
-        if tls.feed(data) and self.dialed:
-            if (self.peer or "").lower() not in tls.names:
+        if tls.feed_encrypted(data) and self.dialed:
+            if (self.peer or "").lower() not in tls.peer_certificate_names:
                 self.was_refused = True
                 raise ConnectionRejected(ANOTHER_NODES_CERTIFICATE)
             self._send_hello()
         if tls.is_open:
-            for piece in tls.read():
+            for piece in tls.read_decrypted():
                 self._split_and_handle_frames(piece)
                 if self._is_inactive:
                     return
@@ -450,7 +450,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _respond_to_hello(self, frame: bytes) -> None:
         sender, self._peer_introduction = self._network.check_hello(frame)
-        if self._tls is not None and sender.lower() not in self._tls.names:
+        if self._tls is not None and sender.lower() not in self._tls.peer_certificate_names:
             self.peer = sender
             raise ConnectionRejected(ANOTHER_NODES_CERTIFICATE)
         own = self._network.build_hello(sender)
@@ -512,10 +512,10 @@ class PeerConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._last_sent_at = self._last_received_at = self._checked_at = self._now()
-        self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._check_liveness)
+        self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._ping_or_time_out)
         self._network.on_established(self)
 
-    def _check_liveness(self) -> None:
+    def _ping_or_time_out(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now - self._checked_at > 2 * PING_SECONDS:
@@ -524,6 +524,6 @@ class PeerConnection(asyncio.Protocol):
         self._checked_at = now
         if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
             return self.reject("silent peer")
-        self._timer = loop.call_later(PING_SECONDS, self._check_liveness)
+        self._timer = loop.call_later(PING_SECONDS, self._ping_or_time_out)
         if now - self._last_sent_at >= PING_SECONDS:
             self.send_frame(b"")

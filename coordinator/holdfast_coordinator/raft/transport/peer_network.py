@@ -109,7 +109,7 @@ class PeerNetwork:
         self._last_body = b""
 
     @property
-    def connected(self) -> frozenset[str]:
+    def connected_peers(self) -> frozenset[str]:
         """The names of the currently connected peers."""
         return frozenset(self._connections)
 
@@ -150,7 +150,7 @@ class PeerNetwork:
         if self._server is not None:
             await self._server.wait_closed()
 
-    def move(self, peer: str, address: tuple[str, int]) -> None:
+    def set_peer_address(self, peer: str, address: tuple[str, int]) -> None:
         """Set the address at which `peer` is dialed; the handshake still verifies its identity."""
         self._addresses[peer] = address
 
@@ -251,7 +251,7 @@ class PeerNetwork:
         """Count a rejected connection, and log it if an operator can fix the cause."""
         at = str(address[0]) if isinstance(address, tuple) else "an unknown address"
         now = asyncio.get_running_loop().time()
-        self._rejections.add(reason, peer=peer, at=at, detail=detail, now=now)
+        self._rejections.record(reason, peer=peer, at=at, detail=detail, now=now)
 
     def on_established(self, connection: PeerConnection) -> None:
         """Activate an authenticated connection, replacing any older one to the same peer."""
@@ -263,7 +263,7 @@ class PeerNetwork:
             self.receiver.on_disconnected(peer)
         self._connections[peer] = connection
         self.stats.connections += 1
-        self._rejections.forget(peer)
+        self._rejections.reset_suppression(peer)
         log.info("peer_connected", extra={"peer": peer})
         self.receiver.on_connected(peer)
 

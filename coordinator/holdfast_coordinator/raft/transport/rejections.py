@@ -57,7 +57,7 @@ class RejectionLog:
         self._logged_at: dict[tuple[str, str], float] = {}
         """When each `(peer, reason)` was last logged; unidentified peers share one key, which bounds the size."""
 
-    def add(self, reason: str, *, peer: str | None, at: str, detail: str, now: float) -> None:
+    def record(self, reason: str, *, peer: str | None, at: str, detail: str, now: float) -> None:
         """Count a rejected connection, and log it with advice unless it was logged recently.
 
         `peer` is the dialed or claimed node name, `at` its address, and `now` a monotonic time in seconds.
@@ -79,7 +79,7 @@ class RejectionLog:
             advice,
         )
 
-    def forget(self, peer: str) -> None:
+    def reset_suppression(self, peer: str) -> None:
         """Reset log suppression for a peer that has connected, so that its next rejection is logged."""
         for key in [key for key in self._logged_at if key[0] == peer]:
             del self._logged_at[key]

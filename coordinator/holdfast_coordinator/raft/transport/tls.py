@@ -81,7 +81,7 @@ class TlsPipe:
         self._received_bytes = 0
 
     @property
-    def names(self) -> frozenset[str]:
+    def peer_certificate_names(self) -> frozenset[str]:
         """The lowercase names in the peer's certificate; empty until the handshake completes."""
         return subject_alt_names(self._tls.getpeercert()) if self.is_open else frozenset()
 
@@ -93,7 +93,7 @@ class TlsPipe:
         """Start the TLS handshake as the client."""
         self._advance_handshake()
 
-    def feed(self, data: bytes) -> bool:
+    def feed_encrypted(self, data: bytes) -> bool:
         """Process bytes from the socket and return whether they completed the handshake, or raise `TlsError`."""
         self._incoming.write(data)
         if self.is_open:
@@ -106,7 +106,7 @@ class TlsPipe:
             raise TlsError(TLS_FAILED, f"the TLS handshake exceeds {HANDSHAKE_BYTES_MAX} bytes")
         return self._advance_handshake()
 
-    def read(self) -> Iterator[bytes]:
+    def read_decrypted(self) -> Iterator[bytes]:
         """Yield the decrypted data received so far, raising `TlsError` if decryption fails."""
         while True:
             try:
@@ -119,7 +119,7 @@ class TlsPipe:
                 return  # the peer has shut down TLS
             yield data
 
-    def write(self, data: bytes) -> None:
+    def write_plaintext(self, data: bytes) -> None:
         """Encrypt `data` for sending; the handshake must be complete."""
         view = memoryview(data)
         while view:
